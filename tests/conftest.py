@@ -1,6 +1,7 @@
 """Options, fixtures and tier checks shared by all tests. ``tests/README.md`` describes the tiers."""
 
 import gc
+import inspect
 import re
 import subprocess
 import tempfile
@@ -11,6 +12,8 @@ from typing import Any
 import httpx
 import hypothesis
 import pytest
+
+from tests.support.event_loops import on_new_loop
 
 ROOT = Path(__file__).parents[1]
 NIGHTLY_TARGET = re.compile(r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t\$\(NIGHTLY\)", re.MULTILINE)
@@ -69,6 +72,19 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(subprocess.Popen, "__init__", start_unless_server)
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    """Run an ``async def`` test on the event loop that its closest ``loop`` marker describes."""
+    marker = pyfuncitem.get_closest_marker("loop", pytest.mark.loop.mark)
+    # Hypothesis calls its inner test once per example, so each example gets a new loop.
+    hypothesis_handle = getattr(pyfuncitem.obj, "hypothesis", None)
+    owner, name = (hypothesis_handle, "inner_test") if hypothesis_handle else (pyfuncitem, "obj")
+    with pytest.MonkeyPatch.context() as patch:
+        if inspect.iscoroutinefunction(test := getattr(owner, name)):
+            patch.setattr(owner, name, on_new_loop(test, *marker.args, **marker.kwargs))
         return (yield)
 
 

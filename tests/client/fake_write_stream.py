@@ -1,7 +1,8 @@
 """Fake nodes that record a writer's requests and send scripted responses."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import grpc
@@ -12,7 +13,6 @@ from durable_streams_client.transport.grpc.writer import MAX_BATCH_BYTES, Writer
 from durable_streams_client.types import AppendRequest, AppendResult, ProducerBatch
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
-from tests.support.virtual_time_node import simulate
 
 
 class FakeWriteStream:
@@ -114,11 +114,8 @@ class FakeCluster:
         return self.calls[-1]
 
 
-def run_script(script: Callable[[FakeCluster], Any], *names: str) -> FakeCluster:
-    async def main() -> FakeCluster:
-        cluster = FakeCluster(*(names or ("a", "b", "c")))
-        await script(cluster)
-        await cluster.writer.aclose()
-        return cluster
-
-    return simulate(main)
+@asynccontextmanager
+async def fake_cluster(*names: str) -> AsyncIterator[FakeCluster]:
+    cluster = FakeCluster(*(names or ("a", "b", "c")))
+    yield cluster
+    await cluster.writer.aclose()

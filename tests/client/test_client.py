@@ -1,7 +1,8 @@
 """SDK operations and errors against a real node, over gRPC and HTTP."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
+from contextlib import asynccontextmanager
 from typing import Any
 from uuid import uuid4
 
@@ -13,9 +14,7 @@ from durable_streams_client.types import AppendRequest, ProducerBatch
 from tests.cluster.http_server.harness import wait_until
 from tests.support.server_process import LOOPBACK, Server, running_server
 
-pytestmark = pytest.mark.integration
-
-Script = Callable[[Client, str], Awaitable[None]]
+pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
 
 @pytest.fixture(scope="module")
@@ -24,12 +23,10 @@ def server() -> Iterator[Server]:
         yield node
 
 
-def run_script(target: str, script: Script, **settings: Any) -> None:
-    async def main() -> None:
-        async with asyncio.timeout(60), Client(target, **settings) as client:
-            await script(client, uuid4().hex)
-
-    asyncio.run(main())
+@asynccontextmanager
+async def client_and_path(target: str, **settings: Any) -> AsyncIterator[tuple[Client, str]]:
+    async with Client(target, **settings) as client:
+        yield client, uuid4().hex
 
 
 async def create_text_stream(client: Client, path: str, *records: str) -> Stream:
@@ -40,8 +37,8 @@ async def create_text_stream(client: Client, path: str, *records: str) -> Stream
     return stream
 
 
-def test_listing_reports_fork_lineage(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_listing_reports_fork_lineage(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = await create_text_stream(client, path, "abc")
         await stream.fork(f"{path}/fork")
         await client.stream(f"{path}/fork", content_type="text/plain").append("def")
@@ -49,11 +46,9 @@ def test_listing_reports_fork_lineage(target: str) -> None:
         assert (source.forked_from, source.fork_offset, source.fork_count) == (None, None, 1)
         assert (fork.forked_from, fork.fork_offset, fork.fork_count) == (path, source.next_offset, 0)
 
-    run_script(target, script)
 
-
-def test_user_metadata_is_set_replaced_and_listed(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_user_metadata_is_set_replaced_and_listed(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream, initial = client.stream(path), {"title": "Troms\u00f8 \U0001f600\x7f", "tags": [1]}
         await stream.create(content_type="text/plain", body="abc", metadata=initial)
         head = await stream.head()
@@ -69,11 +64,9 @@ def test_user_metadata_is_set_replaced_and_listed(target: str) -> None:
         assert source.last_append_at_ms == source.created_at_ms > 0
         assert (fork.metadata, fork.last_append_at_ms, fork.size_bytes) == ({"n": 3}, None, 3)
 
-    run_script(target, script)
 
-
-def test_listing_continues_after_page_that_ends_early(server: Server, target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_listing_continues_after_page_that_ends_early(server: Server, target: str) -> None:
+    async with client_and_path(target) as (client, path):
         paths = [f"{path}/{number:03}" for number in range(250)]
         async with Client(f"{LOOPBACK}:{server.ports['grpc']}") as writer:
             await asyncio.gather(*(writer.stream(name).create(metadata={"text": "x" * 4000}) for name in paths))
@@ -81,11 +74,9 @@ def test_listing_continues_after_page_that_ends_early(server: Server, target: st
         assert len(first_page.streams) < len(paths)
         assert [listed.path async for listed in client.list(path)] == paths
 
-    run_script(target, script)
 
-
-def test_stream_lifecycle(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_stream_lifecycle(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = client.stream(f"{path}/\u00e9 ?#%")
         created = await stream.create(content_type="text/plain", ttl_s=60, body="zero ")
         assert (created.existed, created.content_type, created.ttl_s, created.closed) == (
@@ -114,11 +105,9 @@ def test_stream_lifecycle(target: str) -> None:
         with pytest.raises(e.StreamNotFoundError):
             await stream.head()
 
-    run_script(target, script)
 
-
-def test_read_all_joins_pages_within_its_limit(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_read_all_joins_pages_within_its_limit(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = client.stream(path, content_type="application/json")
         await stream.create()
         assert (await stream.read_all()).json() == []
@@ -131,32 +120,26 @@ def test_read_all_joins_pages_within_its_limit(target: str) -> None:
         with pytest.raises(e.ResultTooLargeError, match="max_total_bytes"):
             await stream.read_all(max_total_bytes=1_200_000)
 
-    run_script(target, script)
 
-
-def test_numeric_offset_raises_type_error_that_names_the_alternatives() -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_numeric_offset_raises_type_error_that_names_the_alternatives() -> None:
+    async with client_and_path("nowhere:1") as (client, path):
         stream: Any = client.stream(path)
         for method in (stream.read, stream.read_all, stream.consume):
             with pytest.raises(TypeError, match=r"not -1: pass START.*read_all"):
                 await method(-1)
 
-    run_script("nowhere:1", script)
 
-
-def test_invalid_backward_read_names_the_argument() -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_invalid_backward_read_names_the_argument() -> None:
+    async with client_and_path("nowhere:1") as (client, path):
         stream: Any = client.stream(path)
         with pytest.raises(TypeError, match="before must be a str"):
             await stream.read(tail=1, before=5)
         with pytest.raises(ValueError, match="count must be from 1 to 10000"):
             await anext(stream.read_backward(10_001))
 
-    run_script("nowhere:1", script)
 
-
-def test_json_messages_round_trip(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_json_messages_round_trip(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = client.stream(path)
         await stream.create(content_type="application/json", expires_at_ms=4_000_000_000_123)
         assert (await stream.head()).expires_at_ms == 4_000_000_000_123
@@ -168,11 +151,9 @@ def test_json_messages_round_trip(target: str) -> None:
         await stream.close()
         assert [item async for item in stream.consume().iter_json()] == [{"say": "h\u00e9"}, [1, [2]], 3, "raw"]
 
-    run_script(target, script)
 
-
-def test_forks_and_lists(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_forks_and_lists(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         source = await create_text_stream(client, f"{path}/a", "one ", "two ")
         middle = (await source.read()).next_offset
         await source.append("three")
@@ -190,11 +171,9 @@ def test_forks_and_lists(target: str) -> None:
         assert listed[0].content_type == "text/plain"
         assert [item.path async for item in client.list(f"{path}/", after=f"{path}/b")] == [f"{path}/c"]
 
-    run_script(target, script)
 
-
-def test_consumer_tails_until_stream_closes(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_consumer_tails_until_stream_closes(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = await create_text_stream(client, path, "0")
 
         async def write() -> None:
@@ -209,11 +188,9 @@ def test_consumer_tails_until_stream_closes(target: str) -> None:
         assert consumer.offset == (await stream.head()).offset
         await writing
 
-    run_script(target, script)
 
-
-def test_producer_writes_once_and_in_order(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_producer_writes_once_and_in_order(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = await create_text_stream(client, path)
         async with stream.producer(config=ProducerConfig(batch_records=7)) as producer:
             acks = [await producer.append(f"{number}\n") for number in range(500)]
@@ -233,11 +210,9 @@ def test_producer_writes_once_and_in_order(target: str) -> None:
         assert claiming.epoch == 1
         assert (await stream.read()).text() == f"{text}0123"
 
-    run_script(target, script)
 
-
-def test_producer_closes_stream_unless_fenced(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_producer_closes_stream_unless_fenced(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = await create_text_stream(client, path)
         old, new = stream.producer("p"), stream.producer("p", epoch=1)
         for producer in (old, new):
@@ -253,13 +228,10 @@ def test_producer_closes_stream_unless_fenced(target: str) -> None:
         with pytest.raises(e.StreamClosedError):
             await stream.producer().close_stream()
 
-    run_script(target, script)
 
-
-def test_named_producer_closes_stream_without_records(target: str) -> None:
+async def test_named_producer_closes_stream_without_records(target: str) -> None:
     """Regression: over HTTP, a close without records (as after a restart) was mistaken for a duplicate."""
-
-    async def script(client: Client, path: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = await create_text_stream(client, path, "x")
         assert (await stream.producer("p").close_stream()).closed
         assert (await stream.head()).closed
@@ -270,8 +242,6 @@ def test_named_producer_closes_stream_without_records(target: str) -> None:
         with pytest.raises(e.ProducerFencedError):
             await other.producer("p").close_stream()
         assert not (await other.head()).closed
-
-    run_script(target, script)
 
 
 async def append_raw(client: Client, **request: Any) -> Any:
@@ -294,8 +264,8 @@ async def assert_fails(
         assert getattr(raised.value, name) == value
 
 
-def test_each_failure_raises_specific_error(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_each_failure_raises_specific_error(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = await create_text_stream(client, path)
         content_type = "text/plain"
         await append_raw(client, path=path, body=b"x", content_type=content_type, producer=batch(3, 0), stream_seq=None)
@@ -356,11 +326,9 @@ def test_each_failure_raises_specific_error(target: str) -> None:
         await assert_fails(stream.read(), e.StreamDeletedError, "its forks still need its data")
         await assert_fails(stream.head(), e.StreamDeletedError, "")
 
-    run_script(target, script)
 
-
-def test_handle_keeps_content_type_after_consumer_ends(target: str) -> None:
-    async def script(client: Client, path: str) -> None:
+async def test_handle_keeps_content_type_after_consumer_ends(target: str) -> None:
+    async with client_and_path(target) as (client, path):
         stream = client.stream(path)
         await stream.create(content_type="application/json")
         consumer = stream.consume()
@@ -371,32 +339,26 @@ def test_handle_keeps_content_type_after_consumer_ends(target: str) -> None:
             await next_page
         assert stream.content_type == "application/json"
 
-    run_script(target, script)
+
+@pytest.mark.loop("asyncio")
+async def test_closing_client_fails_consumers(target: str) -> None:
+    client = Client(target)
+    stream = client.stream(uuid4().hex, content_type="text/plain")
+    await stream.create()
+    consumer = stream.consume()
+    next_page = asyncio.ensure_future(anext(consumer))
+    await wait_until(lambda: consumer.up_to_date)
+    await client.aclose()
+    with pytest.raises(e.DurableStreamError):
+        async with asyncio.timeout(10):
+            await next_page
 
 
-def test_closing_client_fails_consumers(target: str) -> None:
-    async def main() -> None:
-        client = Client(target)
-        stream = client.stream(uuid4().hex, content_type="text/plain")
-        await stream.create()
-        consumer = stream.consume()
-        next_page = asyncio.ensure_future(anext(consumer))
-        await wait_until(lambda: consumer.up_to_date)
-        await client.aclose()
-        with pytest.raises(e.DurableStreamError):
-            async with asyncio.timeout(10):
-                await next_page
-
-    asyncio.run(main())
-
-
-def test_unreachable_cluster_fails_within_timeout() -> None:
-    async def script(client: Client, path: str) -> None:
+@pytest.mark.parametrize("target", [f"{LOOPBACK}:1,{LOOPBACK}:2", f"http://{LOOPBACK}:1"], ids=["grpc", "http"])
+async def test_unreachable_cluster_fails_within_timeout(target: str) -> None:
+    async with client_and_path(target, timeout_s=0.5) as (client, path):
         await assert_fails(client.stream(path).head(), e.UnavailableError, "")
         await assert_fails(client.stream(path, content_type="a/b").append("x"), e.UnavailableError, "")
-
-    for target in (f"{LOOPBACK}:1,{LOOPBACK}:2", f"http://{LOOPBACK}:1"):
-        run_script(target, script, timeout_s=0.5)
 
 
 def test_client_is_bound_to_one_event_loop(target: str) -> None:

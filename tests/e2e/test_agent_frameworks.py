@@ -49,7 +49,9 @@ def find_leader(cluster: LocalCluster, transport: str) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("transport", ["grpc", "http"])
-def test_mcp_client_resumes_notifications_after_cut_and_leader_kill(cluster: LocalCluster, transport: str) -> None:
+async def test_mcp_client_resumes_notifications_after_cut_and_leader_kill(
+    cluster: LocalCluster, transport: str
+) -> None:
     import mcp
     from mcp.server.mcpserver import Context, MCPServer
 
@@ -68,27 +70,24 @@ def test_mcp_client_resumes_notifications_after_cut_and_leader_kill(cluster: Loc
                 await ctx.close_sse_stream()
         return "done"
 
-    async def main() -> None:
-        async with asyncio.timeout(120), Client(target) as client:
-            store = DurableStreamsEventStore(client)
-            app = store.middleware(mcp_server.streamable_http_app(event_store=store, retry_interval=50))
-            async with serving(app) as (http_server, url), mcp.Client(f"{url}/mcp", mode="legacy") as mcp_client:
+    async with asyncio.timeout(120), Client(target) as client:
+        store = DurableStreamsEventStore(client)
+        app = store.middleware(mcp_server.streamable_http_app(event_store=store, retry_interval=50))
+        async with serving(app) as (http_server, url), mcp.Client(f"{url}/mcp", mode="legacy") as mcp_client:
 
-                async def on_progress(progress: float, _total: float | None, _message: str | None) -> None:
-                    received.append(progress)
-                    if len(received) == 100:
-                        kill(leader_pid)
-                        for connection in list(http_server.server_state.connections):
-                            connection.transport.abort()
+            async def on_progress(progress: float, _total: float | None, _message: str | None) -> None:
+                received.append(progress)
+                if len(received) == 100:
+                    kill(leader_pid)
+                    for connection in list(http_server.server_state.connections):
+                        connection.transport.abort()
 
-                result = await mcp_client.call_tool("count", progress_callback=on_progress)
-            assert result.structured_content == {"result": "done"}
-            assert received == expected
-            (path,) = [stream.path async for stream in client.list("mcp/")]
-            messages = [record["message"] for record in (await client.stream(path).read_all()).json()]
-            assert [message["params"]["progress"] for message in messages if "params" in message] == expected
-
-    asyncio.run(main())
+            result = await mcp_client.call_tool("count", progress_callback=on_progress)
+        assert result.structured_content == {"result": "done"}
+        assert received == expected
+        (path,) = [stream.path async for stream in client.list("mcp/")]
+        messages = [record["message"] for record in (await client.stream(path).read_all()).json()]
+        assert [message["params"]["progress"] for message in messages if "params" in message] == expected
 
 
 def test_agents_conversation_continues_in_another_process(cluster: LocalCluster) -> None:

@@ -132,87 +132,75 @@ async def save_screenshot(tab: Tab, name: str) -> None:
 
 
 @each_frontend
-def test_killed_backend_shows_error_in_every_tab_and_next_message_works(
+async def test_killed_backend_shows_error_in_every_tab_and_next_message_works(
     frontend: str, example: Example, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def scenario() -> None:
-        async with new_chat(example.url, frontend, tmp_path) as (browser, first):
-            tabs = [first, *[await duplicate(browser, first) for _ in range(TAB_COUNT - 2)]]
-            await send_message(first, LONG_QUESTION)
-            tabs.append(await duplicate(browser, first))  # This tab joins mid-response.
-            for tab in tabs:
-                await tab.wait_until(f"{WORD_COUNT} >= 10")
+    async with new_chat(example.url, frontend, tmp_path) as (browser, first):
+        tabs = [first, *[await duplicate(browser, first) for _ in range(TAB_COUNT - 2)]]
+        await send_message(first, LONG_QUESTION)
+        tabs.append(await duplicate(browser, first))  # This tab joins mid-response.
+        for tab in tabs:
+            await tab.wait_until(f"{WORD_COUNT} >= 10")
 
-            backend = example.printed_pid("backend")
-            kill(backend)
-            killed_at = time.monotonic()
-            await asyncio.gather(*(tab.wait_until(f"{ERRORS}.length && {IS_IDLE}") for tab in tabs))
-            delay_s = time.monotonic() - killed_at
-            with capsys.disabled():
-                print(f"\n{frontend}: all {len(tabs)} tabs showed the error {delay_s:.2f} s after kill -9")
-            shown = [await tab.evaluate(f"[{ANSWERS}, {ERRORS}]") for tab in tabs]
-            assert shown == [shown[0]] * len(tabs)
-            assert "interrupted" in shown[0][1][0]
-            await save_screenshot(first, f"{frontend}-error")
+        backend = example.printed_pid("backend")
+        kill(backend)
+        killed_at = time.monotonic()
+        await asyncio.gather(*(tab.wait_until(f"{ERRORS}.length && {IS_IDLE}") for tab in tabs))
+        delay_s = time.monotonic() - killed_at
+        with capsys.disabled():
+            print(f"\n{frontend}: all {len(tabs)} tabs showed the error {delay_s:.2f} s after kill -9")
+        shown = [await tab.evaluate(f"[{ANSWERS}, {ERRORS}]") for tab in tabs]
+        assert shown == [shown[0]] * len(tabs)
+        assert "interrupted" in shown[0][1][0]
+        await save_screenshot(first, f"{frontend}-error")
 
-            await asyncio.to_thread(wait_for_exit, [backend])
-            example.process.write_stdin("\n")
-            await asyncio.to_thread(example.process.wait_line, "open http")
-            await reload(tabs[1])
-            await tabs[1].wait_until(
-                f"JSON.stringify([{ANSWERS}, {ERRORS}]) === JSON.stringify({json.dumps(shown[0])})"
-            )
-            await send_message(first, QUESTION)
-            await expect_answer(tabs, [LONG_QUESTION, QUESTION])
-
-    asyncio.run(scenario())
+        await asyncio.to_thread(wait_for_exit, [backend])
+        example.process.write_stdin("\n")
+        await asyncio.to_thread(example.process.wait_line, "open http")
+        await reload(tabs[1])
+        await tabs[1].wait_until(f"JSON.stringify([{ANSWERS}, {ERRORS}]) === JSON.stringify({json.dumps(shown[0])})")
+        await send_message(first, QUESTION)
+        await expect_answer(tabs, [LONG_QUESTION, QUESTION])
 
 
 @each_frontend
-def test_response_survives_reload_and_leader_failure(frontend: str, example: Example, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with new_chat(example.url, frontend, tmp_path) as (browser, first):
-            await send_message(first, QUESTION)
-            await first.wait_until(f"{WORD_COUNT} >= 5")
-            await reload(first)
-            await first.wait_until(f"{WORD_COUNT} >= 10")
-            leader = example.printed_pid("leader")
-            kill(leader)
-            await set_hidden(first, is_hidden=True)
-            await expect_answer([await duplicate(browser, first)], [QUESTION])
-            await set_hidden(first, is_hidden=False)
-            await expect_answer([first], [QUESTION])
-            await asyncio.to_thread(example.process.wait_line, r"n\d is now the leader")
-            assert example.printed_pid("leader") != leader
-            await first.wait_until(f"{texts('nav [aria-current] span')}[0] === '{QUESTION}'")
-            await save_screenshot(first, frontend)
-
-    asyncio.run(scenario())
+async def test_response_survives_reload_and_leader_failure(frontend: str, example: Example, tmp_path: Path) -> None:
+    async with new_chat(example.url, frontend, tmp_path) as (browser, first):
+        await send_message(first, QUESTION)
+        await first.wait_until(f"{WORD_COUNT} >= 5")
+        await reload(first)
+        await first.wait_until(f"{WORD_COUNT} >= 10")
+        leader = example.printed_pid("leader")
+        kill(leader)
+        await set_hidden(first, is_hidden=True)
+        await expect_answer([await duplicate(browser, first)], [QUESTION])
+        await set_hidden(first, is_hidden=False)
+        await expect_answer([first], [QUESTION])
+        await asyncio.to_thread(example.process.wait_line, r"n\d is now the leader")
+        assert example.printed_pid("leader") != leader
+        await first.wait_until(f"{texts('nav [aria-current] span')}[0] === '{QUESTION}'")
+        await save_screenshot(first, frontend)
 
 
 @each_frontend
-def test_history_shows_newest_turns_and_earlier_ones_on_request(
+async def test_history_shows_newest_turns_and_earlier_ones_on_request(
     frontend: str, example: Example, tmp_path: Path
 ) -> None:
     questions = ["Please fail", QUESTION]
-
-    async def scenario() -> None:
-        async with new_chat(example.url, frontend, tmp_path) as (_, tab):
-            await send_message(tab, questions[0])
-            await tab.wait_until(f"{ERRORS}.length")
-            await send_message(tab, questions[1])
-            await expect_answer([tab], questions)
-            await tab.evaluate("history.replaceState(null, '', '?turns=1')")
-            await reload(tab)
-            await expect_answer([tab], questions[1:])
-            await tab.evaluate("document.querySelector('.earlier').click()")
-            await expect_answer([tab], questions)
-            assert await tab.evaluate(texts(".earlier")) == []
-
-    asyncio.run(scenario())
+    async with new_chat(example.url, frontend, tmp_path) as (_, tab):
+        await send_message(tab, questions[0])
+        await tab.wait_until(f"{ERRORS}.length")
+        await send_message(tab, questions[1])
+        await expect_answer([tab], questions)
+        await tab.evaluate("history.replaceState(null, '', '?turns=1')")
+        await reload(tab)
+        await expect_answer([tab], questions[1:])
+        await tab.evaluate("document.querySelector('.earlier').click()")
+        await expect_answer([tab], questions)
+        assert await tab.evaluate(texts(".earlier")) == []
 
 
-def test_response_that_finishes_between_history_and_resume_is_shown(example: Example, tmp_path: Path) -> None:
+async def test_response_that_finishes_between_history_and_resume_is_shown(example: Example, tmp_path: Path) -> None:
     hold_requests_after_history = """
         const send = fetch, gate = new Promise((resolve) => (window.release = resolve))
         window.fetch = async (...request) => {
@@ -220,22 +208,18 @@ def test_response_that_finishes_between_history_and_resume_is_shown(example: Exa
             if (String(request[0]).includes("tail=")) await (window.isHeld = gate)
             return response
         }"""
-
-    async def scenario() -> None:
-        async with new_chat(example.url, "vercel", tmp_path) as (browser, first):
-            second = await duplicate(browser, first)
-            await second.call("Page.enable")
-            await second.call("Page.addScriptToEvaluateOnNewDocument", source=hold_requests_after_history)
-            await send_message(first, LONG_QUESTION)
-            await first.wait_until(f"{WORD_COUNT} >= 10")
-            await second.call("Page.reload")
-            await second.wait_until("window.isHeld")
-            await first.evaluate("document.querySelector('footer form button').click()")  # Stop.
-            await first.wait_until(IS_IDLE)
-            await second.evaluate("release()")
-            await second.wait_until(f"{ANSWERS}[0] === {json.dumps((await first.evaluate(ANSWERS))[0])} && {IS_IDLE}")
-
-    asyncio.run(scenario())
+    async with new_chat(example.url, "vercel", tmp_path) as (browser, first):
+        second = await duplicate(browser, first)
+        await second.call("Page.enable")
+        await second.call("Page.addScriptToEvaluateOnNewDocument", source=hold_requests_after_history)
+        await send_message(first, LONG_QUESTION)
+        await first.wait_until(f"{WORD_COUNT} >= 10")
+        await second.call("Page.reload")
+        await second.wait_until("window.isHeld")
+        await first.evaluate("document.querySelector('footer form button').click()")  # Stop.
+        await first.wait_until(IS_IDLE)
+        await second.evaluate("release()")
+        await second.wait_until(f"{ANSWERS}[0] === {json.dumps((await first.evaluate(ANSWERS))[0])} && {IS_IDLE}")
 
 
 @each_frontend

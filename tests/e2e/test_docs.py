@@ -1,6 +1,5 @@
 """Tests that run the commands in README.md and ``docs/`` and compare their output with the documented output."""
 
-import asyncio
 import contextlib
 import re
 import sys
@@ -98,19 +97,15 @@ def test_ai_tutorial_quotes_the_npm_overrides_of_the_example() -> None:
     assert textwrap.indent(excerpt, "  ") in (ROOT / "examples" / "ai-chat" / "package.json").read_text()
 
 
-def test_ai_tutorial_streams_model_response(node: Server, tmp_path: Path) -> None:
+async def test_ai_tutorial_streams_model_response(node: Server, tmp_path: Path) -> None:
     first, second = PYTHON.findall(AI_TUTORIAL.read_text())
-
-    async def main() -> None:
-        async with running_llm() as upstream, httpx.AsyncClient() as client:
-            env = {"OPENAI_API_KEY": "sk-none", "OPENAI_BASE_URL": f"{upstream.url}/3/v1"}
-            with running_app(f"{first}\n\n{second}", node, tmp_path, env) as port:
-                message = {"id": "m", "role": "user", "parts": [{"type": "text", "text": "hello"}]}
-                question = {"id": "c1", "messages": [message]}
-                chat = (await client.post(f"http://{LOOPBACK}:{port}/api/chat", json=question)).json()
-                url = chat["streamUrl"].replace("4437", str(node.ports["http"]))
-                events = (await client.get(url, params={"offset": "-1", "live": "sse"})).text
-                assert re.findall(r'"delta":"([^"]*)"', events) == ["t0 ", "t1 ", "t2 "]
-                assert upstream.request_count == 1
-
-    asyncio.run(main())
+    async with running_llm() as upstream, httpx.AsyncClient() as client:
+        env = {"OPENAI_API_KEY": "sk-none", "OPENAI_BASE_URL": f"{upstream.url}/3/v1"}
+        with running_app(f"{first}\n\n{second}", node, tmp_path, env) as port:
+            message = {"id": "m", "role": "user", "parts": [{"type": "text", "text": "hello"}]}
+            question = {"id": "c1", "messages": [message]}
+            chat = (await client.post(f"http://{LOOPBACK}:{port}/api/chat", json=question)).json()
+            url = chat["streamUrl"].replace("4437", str(node.ports["http"]))
+            events = (await client.get(url, params={"offset": "-1", "live": "sse"})).text
+            assert re.findall(r'"delta":"([^"]*)"', events) == ["t0 ", "t1 ", "t2 "]
+            assert upstream.request_count == 1

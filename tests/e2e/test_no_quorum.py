@@ -30,22 +30,19 @@ async def assert_unavailable(target: str) -> None:
             assert (error.retryable, error.maybe_applied) == (True, False)
 
 
-def test_requests_fail_as_unavailable_without_quorum(tmp_path: Path) -> None:
-    async def main() -> None:
-        with running_cluster(folder=tmp_path) as cluster:
-            leader = cluster.leader()
-            survivor = next(name for name in cluster.names if name != leader)
-            index = cluster.names.index(survivor)
-            readiness_url = f"http://{LOOPBACK}:{cluster.base_port + PORT_STRIDE * index + 3}/readyz?verbose"
-            async with Client(cluster.targets[index]) as client:
-                await client.stream("s").create(content_type="text/plain", body="1")
-            for name in cluster.names:
-                if name != survivor:
-                    kill(cluster.pids[name])
-            # Until the node notices that the leader is gone, it forwards requests, and their outcome is unknown.
-            await asyncio.to_thread(
-                wait_until, lambda: ", no leader" in get_readiness(readiness_url), "the node still reports a leader"
-            )
-            await asyncio.gather(assert_unavailable(cluster.targets[index]), assert_unavailable(cluster.urls[index]))
-
-    asyncio.run(main())
+async def test_requests_fail_as_unavailable_without_quorum(tmp_path: Path) -> None:
+    with running_cluster(folder=tmp_path) as cluster:
+        leader = cluster.leader()
+        survivor = next(name for name in cluster.names if name != leader)
+        index = cluster.names.index(survivor)
+        readiness_url = f"http://{LOOPBACK}:{cluster.base_port + PORT_STRIDE * index + 3}/readyz?verbose"
+        async with Client(cluster.targets[index]) as client:
+            await client.stream("s").create(content_type="text/plain", body="1")
+        for name in cluster.names:
+            if name != survivor:
+                kill(cluster.pids[name])
+        # Until the node notices that the leader is gone, it forwards requests, and their outcome is unknown.
+        await asyncio.to_thread(
+            wait_until, lambda: ", no leader" in get_readiness(readiness_url), "the node still reports a leader"
+        )
+        await asyncio.gather(assert_unavailable(cluster.targets[index]), assert_unavailable(cluster.urls[index]))

@@ -123,85 +123,73 @@ def is_assigned(task: int, name: str) -> str:
     return f"{ROWS}[{task}]?.innerText.includes('{name}')"
 
 
-def test_users_and_agents_converge_across_leader_failure(board: Board, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with join_as("Kyle", board, tmp_path) as first, join_as("Sam", board, tmp_path) as second:
-            await click(first, 1, ".title")
-            await second.wait_until(is_assigned(1, "Kyle"))
-            await click(second, 2, ".title")
-            os.kill(board.cluster.pids[board.cluster.leader()], signal.SIGKILL)
-            await click(first, 3, ".title")
-            board.psql("INSERT INTO tasks (title, done) VALUES ('Sync the tasks from Postgres', true)")
-            for tab in (first, second):
-                await expect_titles(tab, [*TITLES, "Sync the tasks from Postgres"])
-                await tab.wait_until(f"{is_assigned(3, 'Kyle')} && {is_assigned(2, 'Sam')}")
-                # Kyle left a task, so this proves that an agent wrote after the failure.
-                await tab.wait_until(ALL_TASKS_ASSIGNED)
-            if SCREENSHOTS is not None:
-                await asyncio.to_thread((SCREENSHOTS / "board.png").write_bytes, await first.screenshot())
-            await first.navigate("about:blank")
-            await second.wait_until("!document.body.innerText.includes('Kyle')")
-
-    asyncio.run(scenario())
+async def test_users_and_agents_converge_across_leader_failure(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as first, join_as("Sam", board, tmp_path) as second:
+        await click(first, 1, ".title")
+        await second.wait_until(is_assigned(1, "Kyle"))
+        await click(second, 2, ".title")
+        os.kill(board.cluster.pids[board.cluster.leader()], signal.SIGKILL)
+        await click(first, 3, ".title")
+        board.psql("INSERT INTO tasks (title, done) VALUES ('Sync the tasks from Postgres', true)")
+        for tab in (first, second):
+            await expect_titles(tab, [*TITLES, "Sync the tasks from Postgres"])
+            await tab.wait_until(f"{is_assigned(3, 'Kyle')} && {is_assigned(2, 'Sam')}")
+            # Kyle left a task, so this proves that an agent wrote after the failure.
+            await tab.wait_until(ALL_TASKS_ASSIGNED)
+        if SCREENSHOTS is not None:
+            await asyncio.to_thread((SCREENSHOTS / "board.png").write_bytes, await first.screenshot())
+        await first.navigate("about:blank")
+        await second.wait_until("!document.body.innerText.includes('Kyle')")
 
 
-def test_statements_typed_in_psql_appear_on_page(board: Board, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with join_as("Kyle", board, tmp_path) as tab:
-            assert board.psql() == "UPDATE 1"
-            await expect_titles(tab, ["Hello from psql", *TITLES[1:]])
-            board.psql("INSERT INTO tasks (title) VALUES ('Inserted')")
-            await expect_titles(tab, ["Hello from psql", *TITLES[1:], "Inserted"])
-            board.psql("DELETE FROM tasks WHERE id IN ('1', '2')")
-            await expect_titles(tab, [*TITLES[2:], "Inserted"])
-            board.psql("TRUNCATE tasks")
-            await expect_titles(tab, [])
-            board.psql("INSERT INTO tasks (id, title) VALUES ('3', 'Reused key')")
-            await expect_titles(tab, ["Reused key"])
-            await tab.wait_until(f"{is_assigned(0, 'Ada')} || {is_assigned(0, 'Grace')}")
-
-    asyncio.run(scenario())
+async def test_statements_typed_in_psql_appear_on_page(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as tab:
+        assert board.psql() == "UPDATE 1"
+        await expect_titles(tab, ["Hello from psql", *TITLES[1:]])
+        board.psql("INSERT INTO tasks (title) VALUES ('Inserted')")
+        await expect_titles(tab, ["Hello from psql", *TITLES[1:], "Inserted"])
+        board.psql("DELETE FROM tasks WHERE id IN ('1', '2')")
+        await expect_titles(tab, [*TITLES[2:], "Inserted"])
+        board.psql("TRUNCATE tasks")
+        await expect_titles(tab, [])
+        board.psql("INSERT INTO tasks (id, title) VALUES ('3', 'Reused key')")
+        await expect_titles(tab, ["Reused key"])
+        await tab.wait_until(f"{is_assigned(0, 'Ada')} || {is_assigned(0, 'Grace')}")
 
 
-def test_optimistic_write_settles_with_its_transaction_or_rolls_back(board: Board, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with join_as("Kyle", board, tmp_path) as tab:
-            with board.connector_killed():
-                await add_task(tab, "Optimistic")
-                await expect_titles(tab, [*TITLES, "Optimistic"])
-                wait_until(lambda: board.psql("SELECT count(*) FROM tasks") == "5", "the write was not committed")
-                assert not await tab.evaluate(IS_SETTLED)
-            await tab.wait_until(IS_SETTLED)
-            await click(tab, 0, "[type=checkbox]")
-            await click(tab, 1, ".remove")
-            titles = [TITLES[0], *TITLES[2:], "Optimistic"]
-            await expect_titles(tab, titles)
-            await tab.wait_until(f"{IS_SETTLED} && {ROWS}[0].querySelector(':checked')")
-            wait_until(lambda: board.psql("SELECT count(*) FROM tasks WHERE NOT done") == "3", "a write is missing")
-            assert not await tab.evaluate("document.querySelector('[role=alert]')?.innerText")
-
+async def test_optimistic_write_settles_with_its_transaction_or_rolls_back(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as tab:
+        with board.connector_killed():
             await add_task(tab, "Optimistic")
-            await tab.wait_until("document.querySelector('[role=alert]')?.innerText.includes('duplicate key')")
-            await expect_titles(tab, titles)
+            await expect_titles(tab, [*TITLES, "Optimistic"])
+            wait_until(lambda: board.psql("SELECT count(*) FROM tasks") == "5", "the write was not committed")
+            assert not await tab.evaluate(IS_SETTLED)
+        await tab.wait_until(IS_SETTLED)
+        await click(tab, 0, "[type=checkbox]")
+        await click(tab, 1, ".remove")
+        titles = [TITLES[0], *TITLES[2:], "Optimistic"]
+        await expect_titles(tab, titles)
+        await tab.wait_until(f"{IS_SETTLED} && {ROWS}[0].querySelector(':checked')")
+        wait_until(lambda: board.psql("SELECT count(*) FROM tasks WHERE NOT done") == "3", "a write is missing")
+        assert not await tab.evaluate("document.querySelector('[role=alert]')?.innerText")
 
-    asyncio.run(scenario())
+        await add_task(tab, "Optimistic")
+        await tab.wait_until("document.querySelector('[role=alert]')?.innerText.includes('duplicate key')")
+        await expect_titles(tab, titles)
 
 
-def test_page_reconciles_after_slot_is_lost(board: Board, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with join_as("Kyle", board, tmp_path) as tab:
-            with board.connector_killed():
-                board.psql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
-                board.psql("DELETE FROM tasks WHERE id = '1'; UPDATE tasks SET title = 'Updated' WHERE id = '2'")
-                board.psql("INSERT INTO tasks (title) VALUES ('Inserted')")
-            await expect_titles(tab, ["Updated", *TITLES[2:], "Inserted"])
-            board.psql("DELETE FROM tasks WHERE id = '3'")
-            await expect_titles(tab, ["Updated", TITLES[3], "Inserted"])
-            await tab.navigate("about:blank")
-            await tab.navigate(board.url)  # A new reader replays both snapshots.
-            await expect_titles(tab, ["Updated", TITLES[3], "Inserted"])
-
-    asyncio.run(scenario())
+async def test_page_reconciles_after_slot_is_lost(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as tab:
+        with board.connector_killed():
+            board.psql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+            board.psql("DELETE FROM tasks WHERE id = '1'; UPDATE tasks SET title = 'Updated' WHERE id = '2'")
+            board.psql("INSERT INTO tasks (title) VALUES ('Inserted')")
+        await expect_titles(tab, ["Updated", *TITLES[2:], "Inserted"])
+        board.psql("DELETE FROM tasks WHERE id = '3'")
+        await expect_titles(tab, ["Updated", TITLES[3], "Inserted"])
+        await tab.navigate("about:blank")
+        await tab.navigate(board.url)  # A new reader replays both snapshots.
+        await expect_titles(tab, ["Updated", TITLES[3], "Inserted"])
 
 
 def test_second_run_shows_rows_of_its_new_database(example_dir: Path, cluster: LocalCluster, tmp_path: Path) -> None:

@@ -14,7 +14,6 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.cluster.auth.factories import async_test
 from tests.cluster.server.access_harness import running_deployment
 from tests.cluster.server.test_access_table import HTTP, find_violations
 from tests.cluster.server.test_openapi import NOT_DESCRIBED, Json
@@ -112,7 +111,6 @@ def find_undescribed_headers(document: Json, operation: Json, response: httpx.Re
 
 
 @pytest.mark.parametrize("server", ["node", "gateway"])
-@async_test
 async def test_responses_of_every_route_are_described(server: str, tmp_path: Path) -> None:
     """Generated requests cannot forge worker tokens or signatures, or reach a quota. The access table's requests do."""
     import schemathesis

@@ -103,33 +103,27 @@ def test_writer_paused_past_its_lease_cannot_append(nodes: list[Server], scope: 
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-def test_idle_writers_survive_loss_of_leader(nodes: list[Server], fault: signal.Signals) -> None:
+async def test_idle_writers_survive_loss_of_leader(nodes: list[Server], fault: signal.Signals) -> None:
     leader = find_leader(nodes)
     followers = [node for node in nodes if node is not leader]
     lease = WriterLease(5, "died")
-
-    async def main() -> None:
-        async with contextlib.AsyncExitStack() as stack:
-            streams, producers = [], []
-            for index, target in enumerate((grpc_target(*nodes), http_target(followers[0]))):
-                client = await stack.enter_async_context(Client(target))
-                response, chat = (client.stream(f"{name}/{index}", content_type=JSON) for name in ("response", "chat"))
-                await response.create(lease=lease)
-                await chat.create()
-                streams += [response, chat]
-                producers += [
-                    await stack.enter_async_context(p) for p in (response.producer(), chat.producer(lease=lease))
-                ]
-            assert leader.process is not None
-            os.kill(leader.process.pid, fault)
-            # The expiry of a longer, abandoned lease proves that the others would have expired without heartbeats.
-            observer = await stack.enter_async_context(Client(grpc_target(*followers)))
-            with contextlib.suppress(OutcomeUnknownError):
-                await observer.stream("abandoned", content_type=JSON).create(lease=WriterLease(10, "died"))
+    async with contextlib.AsyncExitStack() as stack:
+        streams, producers = [], []
+        for index, target in enumerate((grpc_target(*nodes), http_target(followers[0]))):
+            client = await stack.enter_async_context(Client(target))
+            response, chat = (client.stream(f"{name}/{index}", content_type=JSON) for name in ("response", "chat"))
+            await response.create(lease=lease)
+            await chat.create()
+            streams += [response, chat]
+            producers += [await stack.enter_async_context(p) for p in (response.producer(), chat.producer(lease=lease))]
+        assert leader.process is not None
+        os.kill(leader.process.pid, fault)
+        # The expiry of a longer, abandoned lease proves that the others would have expired without heartbeats.
+        observer = await stack.enter_async_context(Client(grpc_target(*followers)))
+        with contextlib.suppress(OutcomeUnknownError):
             await observer.stream("abandoned", content_type=JSON).create(lease=WriterLease(10, "died"))
-            await wait_for_final_message(observer, "abandoned")
-            for stream, producer in zip(streams, producers, strict=True):
-                await producer.close_stream("done")
-                assert (await stream.read_all()).json() == ["done"]
-
-    asyncio.run(main())
+        await observer.stream("abandoned", content_type=JSON).create(lease=WriterLease(10, "died"))
+        await wait_for_final_message(observer, "abandoned")
+        for stream, producer in zip(streams, producers, strict=True):
+            await producer.close_stream("done")
+            assert (await stream.read_all()).json() == ["done"]

@@ -13,7 +13,8 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.streams.commands import Append, Create, Fork
-from tests.support.virtual_time_node import StallingKv, VirtualTimeLoop, _VirtualTimeSelector, start_node
+from tests.support.event_loops import VirtualTimeLoop, VirtualTimeSelector
+from tests.support.virtual_time_node import StallingKv, start_node
 
 LIMITS = replace(
     Limits(),
@@ -111,7 +112,7 @@ class ErrorCollector(logging.Handler):
         self.messages.append(logging.Formatter().format(record))
 
 
-class _NullSelector(_VirtualTimeSelector):
+class _NullSelector(VirtualTimeSelector):
     """A selector that only advances virtual time, because the fake socket has no file descriptor."""
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:

@@ -1,6 +1,5 @@
 """Helpers that render the chart with Helm."""
 
-import json
 import os
 import subprocess
 import tempfile
@@ -93,17 +92,6 @@ def find_all(objects: Iterable[Object], kind: str) -> list[Object]:
 
 
 def to_golden(objects: Iterable[Object]) -> str:
-    """Serialize objects in a stable order for golden files, abbreviating content copied from files/."""
-    ordered = sorted(map(_abbreviate, objects), key=lambda manifest: (manifest["kind"], manifest["metadata"]["name"]))
+    """Serialize objects in a stable order for golden files."""
+    ordered = sorted(objects, key=lambda manifest: (manifest["kind"], manifest["metadata"]["name"]))
     return yaml.safe_dump_all(ordered, sort_keys=True, width=120)
-
-
-def _abbreviate(manifest: Object) -> Object:
-    match manifest:
-        case {"kind": "PrometheusRule", "spec": spec}:
-            assert spec == yaml.safe_load((CHART / "files" / "alerts.yaml").read_text())
-            return manifest | {"spec": "files/alerts.yaml"}
-        case {"kind": "ConfigMap", "data": {"durable-streams.json": text}}:
-            assert json.loads(text) == json.loads((CHART / "files" / "dashboard.json").read_text())
-            return manifest | {"data": "files/dashboard.json"}
-    return manifest

@@ -57,14 +57,20 @@ def test_passes_helm_lint(major: int, values: Path) -> None:
 
 
 @all_helm_majors
-@all_values_files
-def test_matches_golden_files(major: int, values: Path, rewrite: bool) -> None:
+@pytest.mark.parametrize("name", ["single", "sharded"])
+def test_matches_golden_files(major: int, name: str, rewrite: bool) -> None:
     """After changing the chart, run with ``--rewrite`` and review the diff."""
-    golden_path = GOLDEN / values.name.replace("-values", "")
-    text = to_golden(render(major, values))
+    golden_path = GOLDEN / f"{name}.yaml"
+    text = to_golden(render(major, CHART / "ci" / f"{name}-values.yaml"))
     if rewrite:
         golden_path.write_text(text)
     assert text == golden_path.read_text()
+
+
+@pytest.mark.skipif(not (tools.can_fetch() or all(map(tools.find, tools.MAJORS))), reason="needs Helm 3 and Helm 4")
+@all_values_files
+def test_helm_versions_render_the_same_objects(values: Path) -> None:
+    assert len({to_golden(render(major, values)) for major in tools.MAJORS}) == 1
 
 
 @all_values_files
@@ -176,6 +182,73 @@ def test_postgres_connector_loads_its_config_and_can_reach_the_nodes() -> None:
     policy = find_one(objects, "NetworkPolicy", name.replace("postgres-sync", "nodes"))
     (rule,) = (rule for rule in policy["spec"]["ingress"] if {"port": "grpc"} in rule["ports"])
     assert {"podSelector": labels} in rule["from"]
+
+
+def test_postgres_connector_reads_its_secrets_and_mints_a_token_for_its_stream_only() -> None:
+    objects = render(values=CHART / "ci" / "secure-values.yaml")
+    pod = find_one(objects, "Deployment", "rel-durable-streams-postgres-sync")["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    variables = {variable["name"]: variable.get("value") or variable["valueFrom"] for variable in container["env"]}
+    assert variables["DURABLE_STREAMS_POSTGRES_DSN"] == {"secretKeyRef": {"name": "app-database", "key": "dsn"}}
+    assert variables["STREAM"] == "app/db"
+    assert '--create "$STREAM" --append "$STREAM" --read "$STREAM")' in container["args"][0]
+    secrets = {volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume}
+    assert secrets == {"streams-auth", "streams-tls", "app-database-ca"}
+
+
+def test_ingress_and_route_lead_to_the_gateways() -> None:
+    ingress = find_one(render(values=CHART / "ci" / "ha-values.yaml"), "Ingress")["spec"]
+    backends = {rule["host"]: rule["http"]["paths"][0]["backend"]["service"]["name"] for rule in ingress["rules"]}
+    assert backends == dict.fromkeys(["streams.example.com", "rel.example.com"], "rel-durable-streams-gateway")
+    assert ingress["tls"] == [{"hosts": ["streams.example.com"], "secretName": "streams-tls"}]
+    (rule,) = find_one(render(values=CHART / "ci" / "gateway-api-values.yaml"), "HTTPRoute")["spec"]["rules"]
+    assert rule["backendRefs"] == [{"name": "streams-gateway", "port": 80}]
+    assert rule["timeouts"] == {"request": "120s", "backendRequest": "120s"}, "must outlast a live read"
+
+
+def test_autoscaler_owns_the_gateway_replica_count() -> None:
+    objects = render(values=CHART / "ci" / "ha-values.yaml")
+    autoscaler = find_one(objects, "HorizontalPodAutoscaler")["spec"]
+    assert (autoscaler["minReplicas"], autoscaler["maxReplicas"]) == (3, 30)
+    assert "replicas" not in find_one(objects, "Deployment", autoscaler["scaleTargetRef"]["name"])["spec"]
+
+
+def test_network_policies_admit_each_configured_peer_to_its_ports_only() -> None:
+    values = CHART / "ci" / "ha-values.yaml"
+    peers = yaml.safe_load(values.read_text())["networkPolicy"]
+    admitted = {
+        (policy["metadata"]["labels"]["app.kubernetes.io/component"], port["port"], name)
+        for policy in find_all(render(values=values), "NetworkPolicy")
+        for rule in policy["spec"]["ingress"]
+        for port in rule["ports"]
+        for name, (peer,) in peers.items()
+        if peer in rule["from"]
+    }
+    monitored = {(component, "ops", "monitoring") for component in ("node", "gateway", "postgres-sync")}
+    assert admitted == {
+        ("node", "grpc", "clients"),
+        ("node", "http", "clients"),
+        ("gateway", "http", "web"),
+        *monitored,
+    }
+
+
+def test_probes_and_scrapes_use_https_for_pods_with_tls() -> None:
+    objects = render(values=CHART / "ci" / "secure-values.yaml")
+    endpoints = find_one(objects, "ServiceMonitor")["spec"]["endpoints"]
+    schemes = {endpoint["relabelings"][0]["regex"]: endpoint.get("scheme") for endpoint in endpoints}
+    assert schemes == {"node": "https", "gateway": "https", "postgres-sync": None}
+    (gateway,) = find_one(objects, "Deployment", "rel-durable-streams-gateway")["spec"]["template"]["spec"][
+        "containers"
+    ]
+    assert {gateway[f"{kind}Probe"]["httpGet"]["scheme"] for kind in ("startup", "liveness", "readiness")} == {"HTTPS"}
+
+
+def test_monitoring_objects_contain_the_alerts_and_the_dashboard() -> None:
+    objects = render(values=CHART / "ci" / "ha-values.yaml")
+    assert find_one(objects, "PrometheusRule")["spec"] == yaml.safe_load((CHART / "files" / "alerts.yaml").read_text())
+    (dashboard,) = filter(None, (found["data"].get("durable-streams.json") for found in find_all(objects, "ConfigMap")))
+    assert json.loads(dashboard) == json.loads((CHART / "files" / "dashboard.json").read_text())
 
 
 def load_node_config(objects: list[Object], stateful_set: Object) -> Config:

@@ -213,25 +213,21 @@ def server() -> Iterator[Server]:
 
 
 @pytest.mark.parametrize("package", ["ai", "ai-7", "tanstack-0", "tanstack-1"])
-def test_reloaded_page_equals_live_page(server: Server, package: str) -> None:
+async def test_reloaded_page_equals_live_page(server: Server, package: str) -> None:
     read_url = f"{server.url}/v1/stream"
-
-    async def main() -> None:
-        async with contextlib.AsyncExitStack() as stack:
-            client = await stack.enter_async_context(Client(f"{LOOPBACK}:{server.ports['grpc']}"))
-            options = {"drain_timeout_s": 0, "lease_duration_s": 3}
-            is_tanstack = package.startswith("tanstack")
-            helper = ChatSessions(client, **options) if is_tanstack else UIMessageStreams(client, read_url, **options)
-            await stack.enter_async_context(helper)
-            listener = stack.enter_context(socket.create_server((LOOPBACK, 0)))
-            backend = uvicorn.Server(uvicorn.Config(make_backend(helper), log_config=None, timeout_graceful_shutdown=1))
-            serving = asyncio.create_task(backend.serve([listener]))
-            backend_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}"
-            arguments = [package, backend_url, read_url, json.dumps(make_cases(package)), str(GUIDE)]
-            try:
-                await asyncio.to_thread(npm.run_script, PROJECT / "pages.mjs", arguments, 300, PROJECT)
-            finally:
-                backend.should_exit = True
-                await serving
-
-    asyncio.run(main())
+    async with contextlib.AsyncExitStack() as stack:
+        client = await stack.enter_async_context(Client(f"{LOOPBACK}:{server.ports['grpc']}"))
+        options = {"drain_timeout_s": 0, "lease_duration_s": 3}
+        is_tanstack = package.startswith("tanstack")
+        helper = ChatSessions(client, **options) if is_tanstack else UIMessageStreams(client, read_url, **options)
+        await stack.enter_async_context(helper)
+        listener = stack.enter_context(socket.create_server((LOOPBACK, 0)))
+        backend = uvicorn.Server(uvicorn.Config(make_backend(helper), log_config=None, timeout_graceful_shutdown=1))
+        serving = asyncio.create_task(backend.serve([listener]))
+        backend_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}"
+        arguments = [package, backend_url, read_url, json.dumps(make_cases(package)), str(GUIDE)]
+        try:
+            await asyncio.to_thread(npm.run_script, PROJECT / "pages.mjs", arguments, 300, PROJECT)
+        finally:
+            backend.should_exit = True
+            await serving

@@ -1,7 +1,8 @@
 """Tests of our SDK over HTTP against the npm reference server, which has no error codes and no fixed path prefix."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -14,9 +15,8 @@ from durable_streams_client.types import AppendRequest, ProducerBatch
 from tests.cluster.http_server.harness import wait_until
 from tests.support.server_process import ReferenceServer, running
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
-Script = Callable[[Client, Stream], Awaitable[None]]
 TEXT = "text/plain"
 
 
@@ -27,14 +27,12 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield f"{server.url}/events"
 
 
-def run_script(url: str, script: Script, content_type: str = TEXT) -> None:
-    async def main() -> None:
-        async with asyncio.timeout(60), Client(url, timeout_s=20) as client:
-            stream = client.stream(uuid4().hex, content_type=content_type)
-            await stream.create()
-            await script(client, stream)
-
-    asyncio.run(main())
+@asynccontextmanager
+async def new_stream(url: str, content_type: str = TEXT) -> AsyncIterator[tuple[Client, Stream]]:
+    async with Client(url, timeout_s=20) as client:
+        stream = client.stream(uuid4().hex, content_type=content_type)
+        await stream.create()
+        yield client, stream
 
 
 async def assert_raises(call: Awaitable[Any], error_type: type[e.DurableStreamError], message: str = "") -> None:
@@ -44,8 +42,8 @@ async def assert_raises(call: Awaitable[Any], error_type: type[e.DurableStreamEr
     assert message in str(raised.value)
 
 
-def test_errors_map_to_specific_exceptions(url: str) -> None:
-    async def script(client: Client, stream: Stream) -> None:
+async def test_errors_map_to_specific_exceptions(url: str) -> None:
+    async with new_stream(url) as (client, stream):
         missing = client.stream("no/such", content_type=TEXT)
         for call in (missing.head(), missing.read(), missing.append("x"), missing.close(), missing.delete()):
             await assert_raises(call, e.StreamNotFoundError, "/events/no/such")
@@ -65,11 +63,9 @@ def test_errors_map_to_specific_exceptions(url: str) -> None:
         for call in (stream.head(), stream.append("x"), stream.delete()):
             await assert_raises(call, e.StreamDeletedError)
 
-    run_script(url, script)
 
-
-def test_producer_appends_claims_epoch_and_closes(url: str) -> None:
-    async def script(client: Client, stream: Stream) -> None:
+async def test_producer_appends_claims_epoch_and_closes(url: str) -> None:
+    async with new_stream(url, "application/json") as (_client, stream):
         numbers = list(range(200))
         async with stream.producer("p", epoch=4, config=ProducerConfig(batch_records=7)) as producer:
             for number in numbers:
@@ -84,11 +80,9 @@ def test_producer_appends_claims_epoch_and_closes(url: str) -> None:
         assert (await stream.read()).json() == [*numbers, "more"]
         await assert_raises(stream.producer("q").close_stream(), e.StreamClosedError)
 
-    run_script(url, script, "application/json")
 
-
-def test_consumer_reads_until_stream_is_closed(url: str) -> None:
-    async def script(client: Client, stream: Stream) -> None:
+async def test_consumer_reads_until_stream_is_closed(url: str) -> None:
+    async with new_stream(url) as (_client, stream):
         await stream.append("before ")
         consumer = stream.consume()
         assert (await anext(consumer)).text() == "before "
@@ -99,5 +93,3 @@ def test_consumer_reads_until_stream_is_closed(url: str) -> None:
         await stream.append("last", close=True)
         assert [page.text() async for page in consumer] == ["last"]
         assert (consumer.closed, consumer.offset) == (True, (await stream.head()).offset)
-
-    run_script(url, script)

@@ -9,7 +9,9 @@ from durable_streams_cluster.streams.commands import Append, Command, Create, Fo
 from tests.cluster.replica.harness import Node, append, create
 from tests.regression.http_helpers import get, head, long_poll, post, put, response_offset, stream_url, summarize
 from tests.support import asgi
-from tests.support.virtual_time_node import settle, simulate, start_node
+from tests.support.virtual_time_node import settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def bytes_written(node: Node, command: Command) -> int:
@@ -45,71 +47,55 @@ def test_write_size_does_not_grow_with_history(workload: str) -> None:
     assert bytes_written(node, WORKLOADS[workload](1000)) <= baseline + 16, "only the encoded integers may grow"
 
 
-def test_writes_to_many_streams_share_fsyncs() -> None:
+async def test_writes_to_many_streams_share_fsyncs() -> None:
     """Servers that need a file or an fsync per stream become slow with thousands of streams."""
-
-    async def main() -> None:
-        world = await start_node()
-        syncs = world.disk.syncs
-        await asyncio.gather(*(put(world, f"s{number}", "x") for number in range(1000)))
-        await asyncio.gather(*(post(world, f"s{number}", "y") for number in range(1000)))
-        assert world.disk.syncs - syncs <= 6
-        assert (await get(world, "s999")).body == b"xy"
-
-    simulate(main)
+    world = await start_node()
+    syncs = world.disk.syncs
+    await asyncio.gather(*(put(world, f"s{number}", "x") for number in range(1000)))
+    await asyncio.gather(*(post(world, f"s{number}", "y") for number in range(1000)))
+    assert world.disk.syncs - syncs <= 6
+    assert (await get(world, "s999")).body == b"xy"
 
 
-def test_read_does_not_write_to_store() -> None:
+async def test_read_does_not_write_to_store() -> None:
     """The reference server wrote its metadata on every read."""
-
-    async def main() -> None:
-        world = await start_node()
-        tail = response_offset(await put(world, "s", "one"))
-        writes, syncs = world.kv.last_seq, world.disk.syncs
-        for query in ("offset=-1", f"offset={tail}", "offset=now", "offset=now&live=long-poll"):
-            for _ in range(10):
-                await get(world, "s", query)
-        await head(world, "s")
-        assert (world.kv.last_seq, world.disk.syncs) == (writes, syncs)
-
-    simulate(main)
+    world = await start_node()
+    tail = response_offset(await put(world, "s", "one"))
+    writes, syncs = world.kv.last_seq, world.disk.syncs
+    for query in ("offset=-1", f"offset={tail}", "offset=now", "offset=now&live=long-poll"):
+        for _ in range(10):
+            await get(world, "s", query)
+    await head(world, "s")
+    assert (world.kv.last_seq, world.disk.syncs) == (writes, syncs)
 
 
-def test_hung_disk_does_not_block_readers() -> None:
+async def test_hung_disk_does_not_block_readers() -> None:
     """Another server held a global lock during each fsync, so a slow disk blocked all streams, including readers."""
-
-    async def main() -> None:
-        world = await start_node()
-        for path in ("s", "t"):
-            await put(world, path, path)
-        poll = await long_poll(world, "t")
-        world.disk.hold = True
-        exchange = asgi.parse(f"POST {stream_url('s')}\ncontent-type: text/plain\n\nmore")
-        exchange.start(world.app)
-        await settle()
-        now = world.clock.monotonic_ms()
-        for path in ("s", "t"):
-            assert summarize(await get(world, path)) == (200, path.encode(), False)
-            assert (await head(world, path)).status == 200
-        assert world.clock.monotonic_ms() == now
-        await poll.finish()
-        assert poll.status == 204, "the long-poll must time out normally"
-        assert not exchange.done
-        world.disk.release()
-        await exchange.finish()
-
-    simulate(main)
+    world = await start_node()
+    for path in ("s", "t"):
+        await put(world, path, path)
+    poll = await long_poll(world, "t")
+    world.disk.hold = True
+    exchange = asgi.parse(f"POST {stream_url('s')}\ncontent-type: text/plain\n\nmore")
+    exchange.start(world.app)
+    await settle()
+    now = world.clock.monotonic_ms()
+    for path in ("s", "t"):
+        assert summarize(await get(world, path)) == (200, path.encode(), False)
+        assert (await head(world, path)).status == 200
+    assert world.clock.monotonic_ms() == now
+    await poll.finish()
+    assert poll.status == 204, "the long-poll must time out normally"
+    assert not exchange.done
+    world.disk.release()
+    await exchange.finish()
 
 
-def test_idle_node_acknowledges_after_one_fsync_without_delay() -> None:
+async def test_idle_node_acknowledges_after_one_fsync_without_delay() -> None:
     """A server that flushes to object storage every 50 ms adds that delay to each append of a single writer."""
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "one")
-        now, syncs = world.clock.monotonic_ns(), world.disk.syncs
-        for number in range(10):
-            await post(world, "s", str(number))
-        assert (world.clock.monotonic_ns(), world.disk.syncs) == (now, syncs + 10)
-
-    simulate(main)
+    world = await start_node()
+    await put(world, "s", "one")
+    now, syncs = world.clock.monotonic_ns(), world.disk.syncs
+    for number in range(10):
+        await post(world, "s", str(number))
+    assert (world.clock.monotonic_ns(), world.disk.syncs) == (now, syncs + 10)

@@ -24,7 +24,9 @@ from tests.regression.http_helpers import (
 from tests.regression.test_races import batchings
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, settle, simulate, start_node
+from tests.support.virtual_time_node import World, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def forked_from_header(source: str) -> str:
@@ -127,95 +129,75 @@ async def run_race(order: tuple[str, ...], sizes: tuple[int, ...], setup: tuple[
 
 @pytest.mark.slow
 @pytest.mark.parametrize("operations", RACES, ids=", ".join)
-def test_reference_counts_stay_correct_when_forks_race_deletes(operations: tuple[str, ...]) -> None:
+async def test_reference_counts_stay_correct_when_forks_race_deletes(operations: tuple[str, ...]) -> None:
     """Other servers updated reference counts separately from streams, so they leaked data or freed it too early."""
-
-    async def main() -> None:
-        setup = ("fork f",) if "fork g" in operations and "fork f" not in operations else ()
-        for order in permutations(operations):
-            for sizes in batchings(len(order)):
-                try:
-                    await run_race(order, sizes, setup)
-                except AssertionError as error:
-                    error.add_note(f"order {order}, batch sizes {sizes}")
-                    raise
-
-    simulate(main)
+    setup = ("fork f",) if "fork g" in operations and "fork f" not in operations else ()
+    for order in permutations(operations):
+        for sizes in batchings(len(order)):
+            try:
+                await run_race(order, sizes, setup)
+            except AssertionError as error:
+                error.add_note(f"order {order}, batch sizes {sizes}")
+                raise
 
 
-def test_retried_fork_adds_one_reference() -> None:
+async def test_retried_fork_adds_one_reference() -> None:
     """A server on a hosted key-value store counted each retry of the PUT, so the source was never freed."""
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "one")
-        for status in (201, 200, 200):
-            assert (await put(world, "f", "", forked_from_header("s"))).status == status
-        for path in ("s", "f"):
-            assert (await delete(world, path)).status == 204
-        assert (await head(world, "s")).status == 404, "a reference to the source was leaked"
-
-    simulate(main)
+    world = await start_node()
+    await put(world, "s", "one")
+    for status in (201, 200, 200):
+        assert (await put(world, "f", "", forked_from_header("s"))).status == status
+    for path in ("s", "f"):
+        assert (await delete(world, path)).status == 204
+    assert (await head(world, "s")).status == 404, "a reference to the source was leaked"
 
 
-def test_fork_keeps_inherited_data_after_restart() -> None:
+async def test_fork_keeps_inherited_data_after_restart() -> None:
     """After a restart, another server derived a fork's tail from the fork's own file, losing the inherited data."""
-
-    async def main() -> None:
-        world = await start_node()
-        fork_offset = response_offset(await put(world, "s", "inherited "))
-        await put(world, "f", "", forked_from_header("s"))
-        await post(world, "s", "not yours")
-        await put(world, "g", "own", forked_from_header("f"))
-        restarted = await start_node(world.kv)
-        assert response_offset(await head(restarted, "f")) == fork_offset
-        assert (await get(restarted, "f")).body == b"inherited "
-        assert (await get(restarted, "g")).body == b"inherited own"
-        await post(restarted, "f", "more")
-        assert (await get(await start_node(world.kv), "f")).body == b"inherited more"
-
-    simulate(main)
+    world = await start_node()
+    fork_offset = response_offset(await put(world, "s", "inherited "))
+    await put(world, "f", "", forked_from_header("s"))
+    await post(world, "s", "not yours")
+    await put(world, "g", "own", forked_from_header("f"))
+    restarted = await start_node(world.kv)
+    assert response_offset(await head(restarted, "f")) == fork_offset
+    assert (await get(restarted, "f")).body == b"inherited "
+    assert (await get(restarted, "g")).body == b"inherited own"
+    await post(restarted, "f", "more")
+    assert (await get(await start_node(world.kv), "f")).body == b"inherited more"
 
 
-def test_source_expiry_preserves_fork_data() -> None:
+async def test_source_expiry_preserves_fork_data() -> None:
     """Another server removed expired streams without checking whether a fork still used their data."""
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "inherited", "stream-ttl: 10")
-        await put(world, "f", " own", forked_from_header("s"), "stream-ttl: 1000")
-        await put(world, "short", "", forked_from_header("s"))
-        await asyncio.sleep(30)
-        assert [(await head(world, path)).status for path in ("s", "short")] == [410, 404], "the fork inherits the TTL"
-        assert (await get(world, "f")).body == b"inherited own"
-        await asyncio.sleep(1001)
-        assert [(await head(world, path)).status for path in ("f", "s")] == [404, 404]
-        assert key_prefixes(world) == [b"G"]
-
-    simulate(main)
+    world = await start_node()
+    await put(world, "s", "inherited", "stream-ttl: 10")
+    await put(world, "f", " own", forked_from_header("s"), "stream-ttl: 1000")
+    await put(world, "short", "", forked_from_header("s"))
+    await asyncio.sleep(30)
+    assert [(await head(world, path)).status for path in ("s", "short")] == [410, 404], "the fork inherits the TTL"
+    assert (await get(world, "f")).body == b"inherited own"
+    await asyncio.sleep(1001)
+    assert [(await head(world, path)).status for path in ("f", "s")] == [404, 404]
+    assert key_prefixes(world) == [b"G"]
 
 
-def test_deleting_source_wakes_only_its_own_readers() -> None:
+async def test_deleting_source_wakes_only_its_own_readers() -> None:
     """Another server did not wake readers when a stream with forks was deleted, so they waited until their timeout."""
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "one")
-        await put(world, "f", "", forked_from_header("s"))
-        source_poll, source_sse = await long_poll(world, "s"), await sse(world, "s")
-        fork_readers = await long_poll(world, "f"), await sse(world, "f")
-        assert (await delete(world, "s")).status == 204
-        await settle()
-        assert (source_poll.status, source_sse.done) == (410, True)
-        assert not any(reader.done for reader in fork_readers)
-        await post(world, "f", " more")
-        await settle()
-        assert fork_readers[0].body == b" more"
-        assert sse_data(fork_readers[1]) == "one more"
-        fork_readers[1].disconnect()
-        await fork_readers[1].finish()
-
-    simulate(main)
+    world = await start_node()
+    await put(world, "s", "one")
+    await put(world, "f", "", forked_from_header("s"))
+    source_poll, source_sse = await long_poll(world, "s"), await sse(world, "s")
+    fork_readers = await long_poll(world, "f"), await sse(world, "f")
+    assert (await delete(world, "s")).status == 204
+    await settle()
+    assert (source_poll.status, source_sse.done) == (410, True)
+    assert not any(reader.done for reader in fork_readers)
+    await post(world, "f", " more")
+    await settle()
+    assert fork_readers[0].body == b" more"
+    assert sse_data(fork_readers[1]) == "one more"
+    fork_readers[1].disconnect()
+    await fork_readers[1].finish()
 
 
 @pytest.mark.parametrize(
@@ -227,17 +209,12 @@ def test_deleting_source_wakes_only_its_own_readers() -> None:
         ("[[1,2],[3,[4,5]],[]]", 2, b"[[1,2],[3,[4,5]]]"),
     ],
 )
-def test_sub_offset_counts_messages_not_commas(messages: str, count: int, inherited: bytes) -> None:
+async def test_sub_offset_counts_messages_not_commas(messages: str, count: int, inherited: bytes) -> None:
     """A server with a sharded log counted the commas in the raw bytes, which split messages."""
-
-    async def main() -> None:
-        world = await start_node()
-        await send_request(world, f"PUT {stream_url('j')}\ncontent-type: application/json\n\n{messages}")
-        fork = (
-            f"PUT {stream_url('f')}\n{forked_from_header('j')}\n"
-            f"stream-fork-offset: -1\nstream-fork-sub-offset: {count}\n\n"
-        )
-        assert (await send_request(world, fork)).status == 201
-        assert (await get(world, "f")).body == inherited
-
-    simulate(main)
+    world = await start_node()
+    await send_request(world, f"PUT {stream_url('j')}\ncontent-type: application/json\n\n{messages}")
+    fork = (
+        f"PUT {stream_url('f')}\n{forked_from_header('j')}\nstream-fork-offset: -1\nstream-fork-sub-offset: {count}\n\n"
+    )
+    assert (await send_request(world, fork)).status == 201
+    assert (await get(world, "f")).body == inherited

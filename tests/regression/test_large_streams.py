@@ -1,6 +1,5 @@
 """Positions are 64 bits wide everywhere. The tests simulate large streams by inserting a gap into the store."""
 
-import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,9 @@ from tests.regression.http_helpers import (
     summarize,
 )
 from tests.regression.test_forks import forked_from_header, key_prefixes
-from tests.support.virtual_time_node import settle, simulate, start_node
+from tests.support.virtual_time_node import settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 TAILS = [2**31 - 1, 2**31, 2**32 - 1, 2**32, 3 * 2**30, 2**53 + 1]
 PRODUCER = ("producer-id: p", "producer-epoch: 0")
@@ -92,53 +93,42 @@ async def verify_stream(node: Any, tail: int) -> None:
 
 
 @pytest.mark.parametrize("tail", TAILS)
-def test_stream_works_beyond_2_gib(tail: int) -> None:
+async def test_stream_works_beyond_2_gib(tail: int) -> None:
     """The reference server used 31-bit positions, so a restart reset the tail to 0 and reads returned nothing."""
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "one")
-        extend_with_gap(world.kv, "s", tail)
-        world = await start_node(world.kv)
-        await exercise_stream(world, tail)
-        await verify_stream(world, tail)
-        restarted = await start_node(world.kv)
-        await verify_stream(restarted, tail)
-        for path in "sfg":
-            await delete(restarted, path)
-        assert key_prefixes(restarted) == [b"G"]
-
-    simulate(main)
+    world = await start_node()
+    await put(world, "s", "one")
+    extend_with_gap(world.kv, "s", tail)
+    world = await start_node(world.kv)
+    await exercise_stream(world, tail)
+    await verify_stream(world, tail)
+    restarted = await start_node(world.kv)
+    await verify_stream(restarted, tail)
+    for path in "sfg":
+        await delete(restarted, path)
+    assert key_prefixes(restarted) == [b"G"]
 
 
-def test_stream_works_beyond_2_gib_on_disk(tmp_path: Path) -> None:
+@pytest.mark.loop("asyncio")
+async def test_stream_works_beyond_2_gib_on_disk(tmp_path: Path) -> None:
     """RocksDB keys contain the position, so repeat the test on disk."""
     tail = 2**53 + 1
-
-    async def main() -> None:
-        async with run_disk_node(tmp_path / "node") as node:
-            await put(node, "s", "one")
-        kv = reopen(tmp_path / "node")
-        extend_with_gap(kv, "s", tail)
-        kv.close()
-        async with run_disk_node(tmp_path / "node") as node:
-            await exercise_stream(node, tail)
-        async with run_disk_node(tmp_path / "node") as node:
-            await verify_stream(node, tail)
-
-    asyncio.run(main())
+    async with run_disk_node(tmp_path / "node") as node:
+        await put(node, "s", "one")
+    kv = reopen(tmp_path / "node")
+    extend_with_gap(kv, "s", tail)
+    kv.close()
+    async with run_disk_node(tmp_path / "node") as node:
+        await exercise_stream(node, tail)
+    async with run_disk_node(tmp_path / "node") as node:
+        await verify_stream(node, tail)
 
 
-def test_rejects_content_length_beyond_2_gib() -> None:
+async def test_rejects_content_length_beyond_2_gib() -> None:
     """If the length overflows, a large body is mistaken for a small one."""
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "one")
-        for length in (2**31, 2**32 + 1, 2**63, 2**64 + 1):
-            assert (await post(world, "s", "x", f"content-length: {length}")).status == 413
-            assert (await put(world, "t", "x", f"content-length: {length}")).status == 413
-        assert (await get(world, "s")).body == b"one"
-        assert (await head(world, "t")).status == 404
-
-    simulate(main)
+    world = await start_node()
+    await put(world, "s", "one")
+    for length in (2**31, 2**32 + 1, 2**63, 2**64 + 1):
+        assert (await post(world, "s", "x", f"content-length: {length}")).status == 413
+        assert (await put(world, "t", "x", f"content-length: {length}")).status == 413
+    assert (await get(world, "s")).body == b"one"
+    assert (await head(world, "t")).status == 404

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.common.limits import Limits
-from tests.cluster.http_server.harness import async_test, serving, wait_until
+from tests.cluster.http_server.harness import serving, wait_until
 from tests.regression.http_helpers import (
     close,
     delete,
@@ -30,6 +30,8 @@ from tests.regression.http_helpers import (
 from tests.support import asgi
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, background_tasks, settle, simulate, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 Action = Callable[[], Awaitable[Any]]
 
@@ -65,76 +67,68 @@ async def recreate_stream(world: World) -> None:
 @pytest.mark.parametrize("live", ["long-poll", "sse"])
 @pytest.mark.parametrize("before", [False, True], ids=["after the read", "before the read"])
 @pytest.mark.parametrize("event", ["append", "append and close", "close", "delete", "recreate"])
-def test_wakeup_between_read_and_wait_is_not_lost(event: str, before: bool, live: str) -> None:
+async def test_wakeup_between_read_and_wait_is_not_lost(event: str, before: bool, live: str) -> None:
     """Another server registered the waiter after reading, so an append between the two was delivered 30 s late."""
-
-    async def main() -> None:
-        world = await start_node()
-        tail = response_offset(await put(world, "s", "one"))
-        actions: dict[str, Action] = {
-            "append": lambda: post(world, "s", "two"),
-            "append and close": lambda: post(world, "s", "two", "stream-closed: true"),
-            "close": lambda: close(world, "s"),
-            "delete": lambda: delete(world, "s"),
-            "recreate": lambda: recreate_stream(world),
-        }
-        ReadInterceptor(world, actions[event], before=before)
-        now = world.clock.monotonic_ms()
-        exchange = await start_request(world, f"GET {stream_url('s')}?offset={tail}&live={live}")
-        assert world.clock.monotonic_ms() == now, "the read must not wait"
-        if live == "long-poll":
-            assert (
-                summarize(exchange)
-                == {
-                    "append": (200, b"two", False),
-                    "append and close": (200, b"two", True),
-                    "close": (204, b"", True),
-                    "delete": (404, exchange.body, False),
-                    "recreate": (410, exchange.body, False),
-                }[event]
-            )
-            return
-        if before and event in ("delete", "recreate"):
-            assert exchange.status == (404 if event == "delete" else 410)
-            return
-        assert sse_data(exchange) == ("two" if "append" in event else "")
-        assert exchange.done is (event != "append")
-        assert last_control_event(exchange).get("streamClosed", False) is ("close" in event)
-        exchange.disconnect()
-        await exchange.finish()
-
-    simulate(main)
+    world = await start_node()
+    tail = response_offset(await put(world, "s", "one"))
+    actions: dict[str, Action] = {
+        "append": lambda: post(world, "s", "two"),
+        "append and close": lambda: post(world, "s", "two", "stream-closed: true"),
+        "close": lambda: close(world, "s"),
+        "delete": lambda: delete(world, "s"),
+        "recreate": lambda: recreate_stream(world),
+    }
+    ReadInterceptor(world, actions[event], before=before)
+    now = world.clock.monotonic_ms()
+    exchange = await start_request(world, f"GET {stream_url('s')}?offset={tail}&live={live}")
+    assert world.clock.monotonic_ms() == now, "the read must not wait"
+    if live == "long-poll":
+        assert (
+            summarize(exchange)
+            == {
+                "append": (200, b"two", False),
+                "append and close": (200, b"two", True),
+                "close": (204, b"", True),
+                "delete": (404, exchange.body, False),
+                "recreate": (410, exchange.body, False),
+            }[event]
+        )
+        return
+    if before and event in ("delete", "recreate"):
+        assert exchange.status == (404 if event == "delete" else 410)
+        return
+    assert sse_data(exchange) == ("two" if "append" in event else "")
+    assert exchange.done is (event != "append")
+    assert last_control_event(exchange).get("streamClosed", False) is ("close" in event)
+    exchange.disconnect()
+    await exchange.finish()
 
 
 @pytest.mark.parametrize("live", ["long-poll", "sse"])
 @pytest.mark.parametrize("before", [False, True], ids=["after the read", "before the read"])
 @pytest.mark.parametrize("event", ["drain", "leave"])
-def test_drain_or_disconnect_between_read_and_wait_is_not_lost(event: str, before: bool, live: str) -> None:
+async def test_drain_or_disconnect_between_read_and_wait_is_not_lost(event: str, before: bool, live: str) -> None:
     """The same race exists for events that do not change the stream: a drain, or a client disconnect."""
+    world = await start_node()
+    tail = response_offset(await put(world, "s", "one"))
+    exchange = asgi.parse(f"GET {stream_url('s')}?offset={tail}&live={live}")
 
-    async def main() -> None:
-        world = await start_node()
-        tail = response_offset(await put(world, "s", "one"))
-        exchange = asgi.parse(f"GET {stream_url('s')}?offset={tail}&live={live}")
-
-        async def action() -> None:
-            world.app.drain() if event == "drain" else exchange.disconnect()
-            await settle()
-
-        ReadInterceptor(world, action, before=before)
-        now = world.clock.monotonic_ms()
-        exchange.start(world.app)
+    async def action() -> None:
+        world.app.drain() if event == "drain" else exchange.disconnect()
         await settle()
-        await settle()
-        assert exchange.done
-        assert world.clock.monotonic_ms() == now
-        if event == "drain":
-            assert exchange.status == (204 if live == "long-poll" else 200)
-            assert exchange.ended
-        assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
-        assert not world.streams.watches.paths
 
-    simulate(main)
+    ReadInterceptor(world, action, before=before)
+    now = world.clock.monotonic_ms()
+    exchange.start(world.app)
+    await settle()
+    await settle()
+    assert exchange.done
+    assert world.clock.monotonic_ms() == now
+    if event == "drain":
+        assert exchange.status == (204 if live == "long-poll" else 200)
+        assert exchange.ended
+    assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
+    assert not world.streams.watches.paths
 
 
 @pytest.mark.parametrize("path", ["s", "forked"], ids=["plain", "with forks"])
@@ -158,132 +152,106 @@ def test_sse_ends_when_stream_is_deleted(path: str, caplog: pytest.LogCaptureFix
     assert [record for record in caplog.records if record.levelno > logging.INFO] == []
 
 
-def test_long_poll_returns_404_when_stream_is_deleted() -> None:
+async def test_long_poll_returns_404_when_stream_is_deleted() -> None:
     """Another server dereferenced a null pointer when a stream was deleted during a read, and never responded."""
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "one")
-        polls = [await long_poll(world, "s") for _ in range(3)]
-        await delete(world, "s")
-        await settle()
-        assert [poll.status for poll in polls] == [404, 404, 404]
-
-    simulate(main)
+    world = await start_node()
+    await put(world, "s", "one")
+    polls = [await long_poll(world, "s") for _ in range(3)]
+    await delete(world, "s")
+    await settle()
+    assert [poll.status for poll in polls] == [404, 404, 404]
 
 
 @pytest.mark.parametrize(
     "expiry_header", ["stream-ttl: 10", "stream-expires-at: 2025-06-15T15:06:50Z"], ids=["ttl", "date"]
 )
-def test_expiry_wakes_waiting_readers(expiry_header: str) -> None:
+async def test_expiry_wakes_waiting_readers(expiry_header: str) -> None:
     """If expiry is checked only on the next request, waiting readers do not notice it until they time out."""
-
-    async def main() -> None:
-        world = await start_node(limits=replace(Limits(), long_poll_timeout_s=3000, sse_lifetime_s=3000))
-        await put(world, "s", "one", expiry_header)
-        poll, stream = await long_poll(world, "s"), await sse(world, "s")
-        tasks = background_tasks(world)
-        await asyncio.sleep(9.5)
-        await tasks.expire_streams()
-        assert not poll.done
-        await asyncio.sleep(20)
-        await tasks.expire_streams()
-        await settle()
-        is_renewed = "ttl" in expiry_header
-        assert (poll.done, stream.done) == (not is_renewed, not is_renewed), (
-            "live readers renew a TTL, but not a fixed expiry time"
-        )
-        for exchange in (poll, stream):
-            exchange.disconnect()
-            await exchange.finish()
-        await asyncio.sleep(11)
-        await tasks.expire_streams()
-        assert (await get(world, "s")).status == 404
-
-    simulate(main)
+    world = await start_node(limits=replace(Limits(), long_poll_timeout_s=3000, sse_lifetime_s=3000))
+    await put(world, "s", "one", expiry_header)
+    poll, stream = await long_poll(world, "s"), await sse(world, "s")
+    tasks = background_tasks(world)
+    await asyncio.sleep(9.5)
+    await tasks.expire_streams()
+    assert not poll.done
+    await asyncio.sleep(20)
+    await tasks.expire_streams()
+    await settle()
+    is_renewed = "ttl" in expiry_header
+    assert (poll.done, stream.done) == (not is_renewed, not is_renewed), (
+        "live readers renew a TTL, but not a fixed expiry time"
+    )
+    for exchange in (poll, stream):
+        exchange.disconnect()
+        await exchange.finish()
+    await asyncio.sleep(11)
+    await tasks.expire_streams()
+    assert (await get(world, "s")).status == 404
 
 
-def test_idle_readers_do_not_poll() -> None:
+async def test_idle_readers_do_not_poll() -> None:
     """Another server polled ten times per second per SSE connection, so 1,000 idle ones used a full CPU core."""
-
-    async def main() -> None:
-        world = await start_node()
-        await put(world, "s", "one")
-        interceptor = ReadInterceptor(world)
-        readers = [await sse(world, "s"), await long_poll(world, "s")]
-        reads, steps = interceptor.reads, world.metrics.replica_steps
-        await asyncio.sleep(14)
-        assert (interceptor.reads, world.metrics.replica_steps) == (reads, steps)
-        for reader in readers:
-            reader.disconnect()
-            await reader.finish()
-
-    simulate(main)
+    world = await start_node()
+    await put(world, "s", "one")
+    interceptor = ReadInterceptor(world)
+    readers = [await sse(world, "s"), await long_poll(world, "s")]
+    reads, steps = interceptor.reads, world.metrics.replica_steps
+    await asyncio.sleep(14)
+    assert (interceptor.reads, world.metrics.replica_steps) == (reads, steps)
+    for reader in readers:
+        reader.disconnect()
+        await reader.finish()
 
 
 @pytest.mark.parametrize("content_type", ["application/json", "text/plain"])
-def test_each_sse_catch_up_page_has_control_event(content_type: str) -> None:
+async def test_each_sse_catch_up_page_has_control_event(content_type: str) -> None:
     """The reference server sent several arrays before one control event, and their concatenation is not valid JSON."""
-
-    async def main() -> None:
-        world = await start_node(limits=replace(Limits(), max_read_bytes=8))
-        await send_request(world, f"PUT {stream_url('s')}\ncontent-type: {content_type}\n\n")
-        offsets = []
-        for number in range(10, 20):
-            response = await send_request(world, f"POST {stream_url('s')}\ncontent-type: {content_type}\n\n{number}")
-            offsets.append(response_offset(response))
-        stream = await sse(world, "s")
-        received = sse_events(stream)
-        assert [kind for kind, _ in received] == ["data", "control"] * (len(received) // 2)
-        assert len(received) > 4
-        assert all(
-            piece.count(b"event: data") == piece.count(b"event: control") == 1 for piece in stream.response_chunks
-        )
-        ends = [fields["streamNextOffset"] for kind, fields in received if kind == "control"]
-        assert ends == [end for end in offsets if end in ends]
-        assert [fields.get("upToDate", False) for kind, fields in received if kind == "control"] == [
-            end == offsets[-1] for end in ends
-        ]
-        stream.disconnect()
-        await stream.finish()
-
-    simulate(main)
+    world = await start_node(limits=replace(Limits(), max_read_bytes=8))
+    await send_request(world, f"PUT {stream_url('s')}\ncontent-type: {content_type}\n\n")
+    offsets = []
+    for number in range(10, 20):
+        response = await send_request(world, f"POST {stream_url('s')}\ncontent-type: {content_type}\n\n{number}")
+        offsets.append(response_offset(response))
+    stream = await sse(world, "s")
+    received = sse_events(stream)
+    assert [kind for kind, _ in received] == ["data", "control"] * (len(received) // 2)
+    assert len(received) > 4
+    assert all(piece.count(b"event: data") == piece.count(b"event: control") == 1 for piece in stream.response_chunks)
+    ends = [fields["streamNextOffset"] for kind, fields in received if kind == "control"]
+    assert ends == [end for end in offsets if end in ends]
+    assert [fields.get("upToDate", False) for kind, fields in received if kind == "control"] == [
+        end == offsets[-1] for end in ends
+    ]
+    stream.disconnect()
+    await stream.finish()
 
 
-def test_read_past_tail_returns_requested_offset() -> None:
+async def test_read_past_tail_returns_requested_offset() -> None:
     """The reference server responded to an offset past the tail with the tail, which moved the client backward."""
-
-    async def main() -> None:
-        world = await start_node()
-        generation = response_offset(await put(world, "s", "one")).partition("_")[0]
-        past_tail = f"{generation}_{4:016d}"
-        for query in (f"offset={past_tail}", f"offset={past_tail}&live=long-poll"):
-            response = await get(world, "s", query)
-            assert (response_offset(response), response.body) == (past_tail, b"")
-        stream = await sse(world, "s", past_tail)
-        assert last_control_event(stream)["streamNextOffset"] == past_tail
-        stream.disconnect()
-        await stream.finish()
-
-    simulate(main)
+    world = await start_node()
+    generation = response_offset(await put(world, "s", "one")).partition("_")[0]
+    past_tail = f"{generation}_{4:016d}"
+    for query in (f"offset={past_tail}", f"offset={past_tail}&live=long-poll"):
+        response = await get(world, "s", query)
+        assert (response_offset(response), response.body) == (past_tail, b"")
+    stream = await sse(world, "s", past_tail)
+    assert last_control_event(stream)["streamNextOffset"] == past_tail
+    stream.disconnect()
+    await stream.finish()
 
 
 @pytest.mark.parametrize("position", [1, 2, 4, 5])
-def test_rejects_offset_inside_append(position: int) -> None:
+async def test_rejects_offset_inside_append(position: int) -> None:
     """Another server interpreted the bytes at a made-up offset as a frame length."""
-
-    async def main() -> None:
-        world = await start_node()
-        generation = response_offset(await put(world, "s", "\x00\x00\x7f")).partition("_")[0]
-        await post(world, "s", "two")
-        for live in ("", "&live=long-poll", "&live=sse"):
-            response: Exchange = await get(world, "s", f"offset={generation}_{position:016d}{live}")
-            assert response.status == 400
-
-    simulate(main)
+    world = await start_node()
+    generation = response_offset(await put(world, "s", "\x00\x00\x7f")).partition("_")[0]
+    await post(world, "s", "two")
+    for live in ("", "&live=long-poll", "&live=sse"):
+        response: Exchange = await get(world, "s", f"offset={generation}_{position:016d}{live}")
+        assert response.status == 400
 
 
-@async_test
+@pytest.mark.loop("uvloop", timeout_s=10)
 async def test_drain_ends_live_reads_with_resume_offset() -> None:
     """Another server dropped its readers on restart. Clients stop using SSE after three short connections in a row."""
     world = await start_node()

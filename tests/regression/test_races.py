@@ -25,7 +25,9 @@ from tests.regression.http_helpers import (
 )
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, settle, simulate, start_node
+from tests.support.virtual_time_node import World, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 OPERATIONS = {
     "append": f"POST {stream_url('s')}\n{TEXT}\n\na",
@@ -155,16 +157,12 @@ def check_sse(stream: Exchange, model: Model, expected: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("pipelined", [False, True], ids=["sequential", "pipelined"])
 @pytest.mark.parametrize("operations", RACES, ids=", ".join)
-def test_racing_operations_are_serialized(operations: tuple[str, ...], pipelined: bool) -> None:
+async def test_racing_operations_are_serialized(operations: tuple[str, ...], pipelined: bool) -> None:
     """With separate locks, other servers lost closes, resurrected deleted streams, and hung appends and readers."""
-
-    async def main() -> None:
-        for order in permutations(operations):
-            for sizes in batchings(len(order)):
-                try:
-                    await run_race(RACES[operations], order, sizes, pipelined=pipelined)
-                except AssertionError as error:
-                    error.add_note(f"order {order}, batch sizes {sizes}")
-                    raise
-
-    simulate(main)
+    for order in permutations(operations):
+        for sizes in batchings(len(order)):
+            try:
+                await run_race(RACES[operations], order, sizes, pipelined=pipelined)
+            except AssertionError as error:
+                error.add_note(f"order {order}, batch sizes {sizes}")
+                raise

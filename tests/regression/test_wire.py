@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from durable_streams_cluster.common.limits import Limits
-from tests.cluster.http_server.harness import async_test, serving, wait_until
+from tests.cluster.http_server.harness import serving, wait_until
 from tests.regression.http_helpers import (
     get,
     head,
@@ -19,14 +19,16 @@ from tests.regression.http_helpers import (
     stream_url,
     summarize,
 )
-from tests.support.virtual_time_node import settle, simulate, start_node
+from tests.support.virtual_time_node import settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def chunked_body(*chunks: bytes) -> bytes:
     return b"".join(b"%x\r\n%s\r\n" % (len(chunk), chunk) for chunk in (*chunks, b""))
 
 
-@async_test
+@pytest.mark.loop("uvloop", timeout_s=10)
 async def test_chunked_body_is_stored() -> None:
     """Another server treated a PUT with a chunked body as empty, and returned 201."""
     world = await start_node()
@@ -39,7 +41,7 @@ async def test_chunked_body_is_stored() -> None:
         assert summarize(await get(world, "s")) == (200, b"one\r\ntwo " * 2, False)
 
 
-@async_test
+@pytest.mark.loop("uvloop", timeout_s=10)
 async def test_truncated_body_stores_nothing() -> None:
     """Another server kept the bytes of a partial write, which shifted every later offset."""
     world = await start_node()
@@ -64,20 +66,14 @@ async def test_truncated_body_stores_nothing() -> None:
 
 
 @pytest.mark.parametrize("body", ['[1,2,{"a":}]', "[1,2", '{"a":1}{"b":2}', "[1,2]x", '["\\ud83d"'])
-def test_batch_with_invalid_message_stores_nothing(body: str) -> None:
+async def test_batch_with_invalid_message_stores_nothing(body: str) -> None:
     """Another server stored the messages that preceded the invalid one."""
-
-    async def main() -> None:
-        world = await start_node()
-        json = "content-type: application/json"
-        tail = response_offset(await send_request(world, f"PUT {stream_url('j')}\n{json}\n\n[0]"))
-        assert (
-            await send_request(world, f"POST {stream_url('j')}\n{json}\nstream-closed: true\n\n{body}")
-        ).status == 400
-        response = await get(world, "j")
-        assert (response_offset(response), summarize(response)) == (tail, (200, b"[0]", False))
-
-    simulate(main)
+    world = await start_node()
+    json = "content-type: application/json"
+    tail = response_offset(await send_request(world, f"PUT {stream_url('j')}\n{json}\n\n[0]"))
+    assert (await send_request(world, f"POST {stream_url('j')}\n{json}\nstream-closed: true\n\n{body}")).status == 400
+    response = await get(world, "j")
+    assert (response_offset(response), summarize(response)) == (tail, (200, b"[0]", False))
 
 
 # --- Line endings
@@ -93,47 +89,39 @@ def normalize_newlines(text: str) -> str:
 @pytest.mark.parametrize("page_bytes", [1, 1000], ids=["one page per append", "one page"])
 @pytest.mark.parametrize("write_time", ["before read", "during read"])
 @pytest.mark.parametrize("text", LINE_ENDING_CASES, ids=repr)
-def test_crlf_split_across_appends_is_one_line_ending(text: str, write_time: str, page_bytes: int) -> None:
+async def test_crlf_split_across_appends_is_one_line_ending(text: str, write_time: str, page_bytes: int) -> None:
     """A server with a sharded log encoded each chunk separately, so a split CRLF produced an empty line."""
-
-    async def main() -> None:
-        world = await start_node(limits=replace(Limits(), max_read_bytes=page_bytes))
-        offsets = [response_offset(await put(world, "s", ""))]
-        streams = [await sse(world, "s")] if write_time == "during read" else []
-        for character in text:
-            response = await send_request(
-                world, f"POST {stream_url('s')}\ncontent-type: text/plain\n\n{escape_newlines(character)}"
-            )
-            offsets.append(response_offset(response))
-            await settle()
-        if write_time == "before read":
-            streams = [await sse(world, "s", position) for position in offsets]
-        for number, stream in enumerate(streams):
-            assert sse_data(stream) == normalize_newlines(text)[len(normalize_newlines(text[:number])) :], (
-                f"reading from position {number}"
-            )
-            stream.disconnect()
-            await stream.finish()
-
-    simulate(main)
+    world = await start_node(limits=replace(Limits(), max_read_bytes=page_bytes))
+    offsets = [response_offset(await put(world, "s", ""))]
+    streams = [await sse(world, "s")] if write_time == "during read" else []
+    for character in text:
+        response = await send_request(
+            world, f"POST {stream_url('s')}\ncontent-type: text/plain\n\n{escape_newlines(character)}"
+        )
+        offsets.append(response_offset(response))
+        await settle()
+    if write_time == "before read":
+        streams = [await sse(world, "s", position) for position in offsets]
+    for number, stream in enumerate(streams):
+        assert sse_data(stream) == normalize_newlines(text)[len(normalize_newlines(text[:number])) :], (
+            f"reading from position {number}"
+        )
+        stream.disconnect()
+        await stream.finish()
 
 
-def test_crlf_split_at_fork_point_is_one_line_ending() -> None:
+async def test_crlf_split_at_fork_point_is_one_line_ending() -> None:
     """The CR is inherited from the middle of an append to the source, and the LF is appended to the fork."""
-
-    async def main() -> None:
-        world = await start_node(limits=replace(Limits(), max_read_bytes=1))
-        await put(world, "s", "a\\r\\n")
-        fork = ("stream-forked-from: /v1/stream/s", "stream-fork-offset: -1", "stream-fork-sub-offset: 2")
-        fork_offset = response_offset(await put(world, "f", "", *fork))
-        await send_request(world, f"POST {stream_url('f')}\ncontent-type: text/plain\n\n\\nb")
-        for position, text in (("-1", "a\nb"), (fork_offset, "b")):
-            stream = await sse(world, "f", position)
-            assert sse_data(stream) == text
-            stream.disconnect()
-            await stream.finish()
-
-    simulate(main)
+    world = await start_node(limits=replace(Limits(), max_read_bytes=1))
+    await put(world, "s", "a\\r\\n")
+    fork = ("stream-forked-from: /v1/stream/s", "stream-fork-offset: -1", "stream-fork-sub-offset: 2")
+    fork_offset = response_offset(await put(world, "f", "", *fork))
+    await send_request(world, f"POST {stream_url('f')}\ncontent-type: text/plain\n\n\\nb")
+    for position, text in (("-1", "a\nb"), (fork_offset, "b")):
+        stream = await sse(world, "f", position)
+        assert sse_data(stream) == text
+        stream.disconnect()
+        await stream.finish()
 
 
 def escape_newlines(text: str) -> str:
@@ -143,55 +131,44 @@ def escape_newlines(text: str) -> str:
 # --- Response size, logs and routing
 
 
-def test_response_size_is_bounded() -> None:
+async def test_response_size_is_bounded() -> None:
     """A server with a sharded log sent all remaining data in one response, so four readers used 3 GiB of memory."""
-
-    async def main() -> None:
-        limits = Limits()
-        world = await start_node(limits=limits)
-        await put(world, "s", "")
-        for number in range(100):
-            await post(world, "s", f"{number:08d}" * 8000)
-        position, bodies = "-1", list[bytes]()
-        while position != response_offset(await head(world, "s")):
-            response = await get(world, "s", f"offset={position}")
-            bodies.append(response.body)
-            position = response_offset(response)
-        assert max(map(len, bodies)) <= limits.max_read_bytes
-        assert b"".join(bodies) == b"".join(b"%08d" % number * 8000 for number in range(100))
-
-    simulate(main)
+    limits = Limits()
+    world = await start_node(limits=limits)
+    await put(world, "s", "")
+    for number in range(100):
+        await post(world, "s", f"{number:08d}" * 8000)
+    position, bodies = "-1", list[bytes]()
+    while position != response_offset(await head(world, "s")):
+        response = await get(world, "s", f"offset={position}")
+        bodies.append(response.body)
+        position = response_offset(response)
+    assert max(map(len, bodies)) <= limits.max_read_bytes
+    assert b"".join(bodies) == b"".join(b"%08d" % number * 8000 for number in range(100))
 
 
-def test_query_string_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.loop("uvloop", timeout_s=10)
+async def test_query_string_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     """Another server's telemetry recorded full query strings, including any tokens in them."""
     caplog.set_level(logging.DEBUG)
 
     async def failing_app(scope: object, receive: object, send: object) -> None:
         raise RuntimeError("injected failure")
 
-    @async_test
-    async def main() -> None:
-        world = await start_node()
-        for app, statuses in (world.app, {404, 400}), (failing_app, {500}):
-            async with serving(app, Limits()) as server:
-                for query in (b"offset=-1&token=hidden", b"offset=hidden"):
-                    client = await server.connect()
-                    client.send(b"GET /v1/stream/s?%s HTTP/1.1\r\nhost: h\r\nauthorization: hidden\r\n\r\n" % query)
-                    assert await client.status() in statuses
-
-    main()
+    world = await start_node()
+    for app, statuses in (world.app, {404, 400}), (failing_app, {500}):
+        async with serving(app, Limits()) as server:
+            for query in (b"offset=-1&token=hidden", b"offset=hidden"):
+                client = await server.connect()
+                client.send(b"GET /v1/stream/s?%s HTTP/1.1\r\nhost: h\r\nauthorization: hidden\r\n\r\n" % query)
+                assert await client.status() in statuses
     assert "HTTP request failed" in caplog.text
     assert "hidden" not in caplog.text
 
 
 @pytest.mark.parametrize("path", ["/v1/streams/s", "/stream/s", "/v1/streamx", "/s", "/_test/inject", "/v1/proxy"])
 @pytest.mark.parametrize("method", ["GET", "PUT", "POST", "DELETE", "HEAD"])
-def test_unknown_path_returns_404(method: str, path: str) -> None:
+async def test_unknown_path_returns_404(method: str, path: str) -> None:
     """Another server returned an empty 200 for unmatched routes. The reference server exposed a test-only path."""
-
-    async def main() -> None:
-        world = await start_node()
-        assert (await send_request(world, f"{method} {path}\ncontent-type: text/plain\n\n")).status == 404
-
-    simulate(main)
+    world = await start_node()
+    assert (await send_request(world, f"{method} {path}\ncontent-type: text/plain\n\n")).status == 404

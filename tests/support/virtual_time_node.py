@@ -1,7 +1,6 @@
 """A single node without threads or sockets, whose virtual time jumps to the next timer whenever it is idle."""
 
 import asyncio
-import selectors
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 from unittest.mock import patch
@@ -24,40 +23,13 @@ from durable_streams_cluster.streams.commands import Append, Create, Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.interface import NullTransport
 from tests.cluster.replica.harness import make_single_replica
+from tests.support.event_loops import VirtualTimeLoop
 from tests.support.http_stack import http_app
 
 T = TypeVar("T")
 WALL_START_MS = 1_750_000_000_000
 """2025-06-15T15:06:40Z."""
-MAX_THREAD_WAIT_S = 30
 DoneCallback = Callable[[BaseException | None], None]
-
-
-class _VirtualTimeSelector(selectors.SelectSelector):
-    """A selector that advances virtual time by the timeout instead of blocking."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.now_s = 0.0
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        # Without a pending timer, only a worker thread can make progress, so wait for it in real time.
-        events = super().select(MAX_THREAD_WAIT_S if timeout is None else 0)
-        if not events:
-            assert timeout is not None, "deadlock: all tasks are blocked and no timer is pending"
-            self.now_s += max(0.0, timeout)
-        return events
-
-
-class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An event loop with virtual time."""
-
-    def __init__(self) -> None:
-        self.virtual_selector = _VirtualTimeSelector()
-        super().__init__(self.virtual_selector)
-
-    def time(self) -> float:
-        return self.virtual_selector.now_s
 
 
 def simulate(main: Callable[[], Coroutine[Any, Any, T]]) -> T:

@@ -1,7 +1,8 @@
 """Helpers for testing in-process FastAPI applications against a real node."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 from uuid import uuid4
 
@@ -11,17 +12,12 @@ from fastapi import FastAPI
 from durable_streams_client import Client
 from tests.support.server_process import LOOPBACK, Server
 
-Script = Callable[[Client, str], Awaitable[None]]
 
-
-def run_script(server: Server, script: Script) -> None:
+@asynccontextmanager
+async def chat_client(server: Server) -> AsyncIterator[tuple[Client, str]]:
     """Run a script with a client for the node and a unique chat ID."""
-
-    async def main() -> None:
-        async with asyncio.timeout(60), Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
-            await script(client, uuid4().hex)
-
-    asyncio.run(main())
+    async with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client:
+        yield client, uuid4().hex
 
 
 def browser_for(app: FastAPI) -> httpx.AsyncClient:

@@ -2,7 +2,8 @@
 
 import asyncio
 import gzip
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -15,7 +16,7 @@ from durable_streams_client.ai import DurableTransport, FileResumeStore, httpx_t
 from tests.support.fake_llm import FakeLlm, expected_body, raw_response, running_llm
 from tests.support.server_process import LOOPBACK, Server, running
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
 SECRET = "a-secret-for-these-tests"
 
@@ -34,13 +35,11 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         yield node
 
 
-def run_script(script: Callable[[FakeLlm], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with asyncio.timeout(60), running_llm() as upstream:
-            upstream.pause_s = 0.001
-            await script(upstream)
-
-    asyncio.run(main())
+@asynccontextmanager
+async def fast_llm() -> AsyncIterator[FakeLlm]:
+    async with running_llm() as upstream:
+        upstream.pause_s = 0.001
+        yield upstream
 
 
 @pytest.fixture(params=[httpx, httpx2], ids=lambda library: library.__name__)
@@ -55,17 +54,14 @@ def make_client(http: ModuleType, server: Server, store: FileResumeStore | None 
     return http.AsyncClient(transport=proxy)
 
 
-def test_forwards_response_transparently(server: Server, http: ModuleType) -> None:
-    async def script(upstream: FakeLlm) -> None:
-        async with make_client(http, server) as client:
-            response = await client.post(f"{upstream.url}/20/chat", json={}, headers={"authorization": "Bearer sk"})
-            assert (response.status_code, response.content) == (200, expected_body(20))
-            assert response.headers["content-type"] == "text/event-stream"
-            assert upstream.headers[b"authorization"] == b"Bearer sk"
-            rejected = await client.post(f"{upstream.url}/none", json={})
-            assert (rejected.status_code, rejected.text) == (404, "no such model")
-
-    run_script(script)
+async def test_forwards_response_transparently(server: Server, http: ModuleType) -> None:
+    async with fast_llm() as upstream, make_client(http, server) as client:
+        response = await client.post(f"{upstream.url}/20/chat", json={}, headers={"authorization": "Bearer sk"})
+        assert (response.status_code, response.content) == (200, expected_body(20))
+        assert response.headers["content-type"] == "text/event-stream"
+        assert upstream.headers[b"authorization"] == b"Bearer sk"
+        rejected = await client.post(f"{upstream.url}/none", json={})
+        assert (rejected.status_code, rejected.text) == (404, "no such model")
 
 
 UPSTREAM_HEADERS = [
@@ -79,10 +75,10 @@ REMOVED_HEADERS = [("set-cookie", "a=b"), ("connection", "x-hop"), ("x-hop", "1"
 @pytest.mark.parametrize(
     ("status", "body"), [(202, b"ok"), (204, b""), (304, b""), (429, b"x" * 100_000)], ids=["202", "204", "304", "429"]
 )
-def test_returns_upstream_response_also_after_restart(
+async def test_returns_upstream_response_also_after_restart(
     server: Server, http: ModuleType, tmp_path: Path, status: int, body: bytes
 ) -> None:
-    async def script(upstream: FakeLlm) -> None:
+    async with fast_llm() as upstream:
         upstream.raw_responses = [raw_response(status, UPSTREAM_HEADERS + REMOVED_HEADERS, body)] * 2
         for _ in range(2):
             async with make_client(http, server, FileResumeStore(tmp_path)) as client:
@@ -92,43 +88,34 @@ def test_returns_upstream_response_also_after_restart(
             assert headers == [*UPSTREAM_HEADERS, ("content-length", str(len(body)))]
         assert upstream.request_count == (1 if status < 300 else 2)
 
-    run_script(script)
-
 
 @pytest.mark.parametrize("status", [200, 500])
-def test_decodes_compressed_response(server: Server, http: ModuleType, status: int) -> None:
-    async def script(upstream: FakeLlm) -> None:
-        async with make_client(http, server) as client:
-            # The proxy decodes the first, and the client the second.
-            for coding, body in (("gzip", gzip.compress(b"ok")), ("gzip, gzip", gzip.compress(gzip.compress(b"ok")))):
-                upstream.raw_responses = [raw_response(status, [("content-encoding", coding)], body)]
-                assert (await client.get(upstream.url)).content == b"ok"
-
-    run_script(script)
+async def test_decodes_compressed_response(server: Server, http: ModuleType, status: int) -> None:
+    async with fast_llm() as upstream, make_client(http, server) as client:
+        # The proxy decodes the first, and the client the second.
+        for coding, body in (("gzip", gzip.compress(b"ok")), ("gzip, gzip", gzip.compress(gzip.compress(b"ok")))):
+            upstream.raw_responses = [raw_response(status, [("content-encoding", coding)], body)]
+            assert (await client.get(upstream.url)).content == b"ok"
 
 
-def test_sends_only_end_to_end_headers_of_request(server: Server, http: ModuleType) -> None:
+async def test_sends_only_end_to_end_headers_of_request(server: Server, http: ModuleType) -> None:
     async def body() -> AsyncIterator[bytes]:
         yield b"{}"
 
-    async def script(upstream: FakeLlm) -> None:
+    async with fast_llm() as upstream:
         headers = {"x-api-key": "sk", "cookie": "a=b", "connection": "x-hop", "x-hop": "1", "durable-request": "1"}
         async with make_client(http, server) as client:
             response = await client.send(http.Request("POST", f"{upstream.url}/1", headers=headers, content=body()))
         assert response.content == expected_body(1)
         assert set(upstream.headers) == {b"host", b"x-api-key", b"accept-encoding", b"content-length", b""}
 
-    run_script(script)
 
-
-def test_returns_retry_after_of_proxy(http: ModuleType) -> None:
-    async def main() -> None:
-        proxy = http.MockTransport(lambda _: http.Response(429, headers={"retry-after": "2"}, json={"error": {}}))
-        async with http.AsyncClient(transport=DurableTransport("http://a/v1/proxy", SECRET, transport=proxy)) as client:
-            response = await client.post("http://model/")
-        assert (response.status_code, response.headers["retry-after"], response.json()) == (429, "2", {"error": {}})
-
-    asyncio.run(main())
+@pytest.mark.loop("asyncio")
+async def test_returns_retry_after_of_proxy(http: ModuleType) -> None:
+    proxy = http.MockTransport(lambda _: http.Response(429, headers={"retry-after": "2"}, json={"error": {}}))
+    async with http.AsyncClient(transport=DurableTransport("http://a/v1/proxy", SECRET, transport=proxy)) as client:
+        response = await client.post("http://model/")
+    assert (response.status_code, response.headers["retry-after"], response.json()) == (429, "2", {"error": {}})
 
 
 def test_uses_read_timeout_of_request(http: ModuleType) -> None:
@@ -149,34 +136,32 @@ def test_uses_read_timeout_of_request(http: ModuleType) -> None:
     assert read_timeouts == [3600]
 
 
-def test_sends_named_request_only_once(server: Server, http: ModuleType, tmp_path: Path) -> None:
-    async def script(upstream: FakeLlm) -> None:
+async def test_sends_named_request_only_once(server: Server, http: ModuleType, tmp_path: Path) -> None:
+    async with fast_llm() as upstream:
         for _ in range(2):  # The second iteration simulates a restart.
             async with make_client(http, server, FileResumeStore(tmp_path)) as client:
                 response = await client.post(f"{upstream.url}/20/chat", json={}, headers={"durable-request": "chat/1"})
                 assert response.content == expected_body(20)
         assert upstream.request_count == 1
 
-    run_script(script)
 
-
-def test_repeats_named_request_after_incomplete_response(server: Server, http: ModuleType, tmp_path: Path) -> None:
-    async def script(upstream: FakeLlm) -> None:
+async def test_repeats_named_request_after_incomplete_response(
+    server: Server, http: ModuleType, tmp_path: Path
+) -> None:
+    async with fast_llm() as upstream:
         async with make_client(http, server, FileResumeStore(tmp_path)) as client:
             for _ in range(2):
                 with pytest.raises(http.RemoteProtocolError):
                     await client.post(f"{upstream.url}/20/broken", json={}, headers={"durable-request": "chat/1"})
         assert upstream.request_count == 2
 
-    run_script(script)
 
-
-def test_does_not_repeat_request_when_lookup_fails(server: Server, http: ModuleType, tmp_path: Path) -> None:
+async def test_does_not_repeat_request_when_lookup_fails(server: Server, http: ModuleType, tmp_path: Path) -> None:
     class FailingReads(http.AsyncHTTPTransport):  # type: ignore[misc, name-defined]
         async def handle_async_request(self, request: Any) -> Any:
             return http.Response(502) if request.method == "GET" else await super().handle_async_request(request)
 
-    async def script(upstream: FakeLlm) -> None:
+    async with fast_llm() as upstream:
         request_options = {"headers": {"durable-request": "chat/1"}, "json": {}}
         async with make_client(http, server, FileResumeStore(tmp_path)) as client:
             await client.post(f"{upstream.url}/20/chat", **request_options)
@@ -184,8 +169,6 @@ def test_does_not_repeat_request_when_lookup_fails(server: Server, http: ModuleT
             with pytest.raises(http.ReadError, match="proxy returned HTTP 502"):
                 await client.post(f"{upstream.url}/20/chat", **request_options)
         assert upstream.request_count == 1
-
-    run_script(script)
 
 
 def flaky_transport(http: ModuleType, reads: list[str]) -> Any:
@@ -202,22 +185,18 @@ def flaky_transport(http: ModuleType, reads: list[str]) -> Any:
     return FlakyTransport()
 
 
-def test_resumes_after_connection_failure(server: Server, http: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_resumes_after_connection_failure(
+    server: Server, http: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(httpx_transport, "RETRY_DELAY_S", 0.001)
-
-    async def script(upstream: FakeLlm) -> None:
+    async with fast_llm() as upstream:
         reads: list[str] = []
         async with make_client(http, server, inner=flaky_transport(http, reads)) as client:
             assert (await client.post(f"{upstream.url}/200/chat", json={})).content == expected_body(200)
         assert len(reads) > 2
 
-    run_script(script)
 
-
-def test_raises_for_incomplete_response(server: Server, http: ModuleType) -> None:
-    async def script(upstream: FakeLlm) -> None:
-        async with make_client(http, server) as client:
-            with pytest.raises(http.RemoteProtocolError, match="incomplete: error"):
-                await client.post(f"{upstream.url}/20/broken", json={})
-
-    run_script(script)
+async def test_raises_for_incomplete_response(server: Server, http: ModuleType) -> None:
+    async with fast_llm() as upstream, make_client(http, server) as client:
+        with pytest.raises(http.RemoteProtocolError, match="incomplete: error"):
+            await client.post(f"{upstream.url}/20/broken", json={})

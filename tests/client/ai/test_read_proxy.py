@@ -8,9 +8,8 @@ import pytest
 from fastapi import FastAPI
 from starlette.requests import Request
 
-from durable_streams_client import Client
 from durable_streams_client.ai import ReadProxy
-from tests.client.ai.apps import browser_for, run_script
+from tests.client.ai.apps import browser_for, chat_client
 from tests.support.server_process import Server, running_server
 
 
@@ -31,8 +30,9 @@ def make_app(proxy: ReadProxy) -> FastAPI:
 
 
 @pytest.mark.integration
-def test_forwards_only_authorized_reads(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+@pytest.mark.loop("asyncio", timeout_s=60)
+async def test_forwards_only_authorized_reads(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         stream = client.stream(f"{chat}/ä b", content_type="application/json")
         await stream.create()
         tail = (await stream.append({"a": 1})).next_offset
@@ -58,17 +58,12 @@ def test_forwards_only_authorized_reads(server: Server) -> None:
             assert (await browser.delete(url, headers=credentials)).status_code == 405
         await proxy.aclose()
 
-    run_script(server, script)
 
-
-def test_rejects_path_traversal() -> None:
-    async def main() -> None:
-        proxy = ReadProxy("http://127.0.0.1:1", lambda _, path: path.startswith("mine/"))
-        async with browser_for(make_app(proxy)) as browser:
-            for path in ("mine/%2e%2e/theirs", "mine/%2E/x", "mine//x", "mine/", ""):
-                assert (await browser.get(f"/streams/{path}")).status_code == 404
-
-    asyncio.run(main())
+async def test_rejects_path_traversal() -> None:
+    proxy = ReadProxy("http://127.0.0.1:1", lambda _, path: path.startswith("mine/"))
+    async with browser_for(make_app(proxy)) as browser:
+        for path in ("mine/%2e%2e/theirs", "mine/%2E/x", "mine//x", "mine/", ""):
+            assert (await browser.get(f"/streams/{path}")).status_code == 404
 
 
 class FailingTransport(httpx.AsyncBaseTransport):
@@ -97,36 +92,29 @@ DATA, CONTROL = b"event: data\ndata:1\n\n", b'event: control\ndata:{"streamNextO
 
 
 @pytest.mark.parametrize("cut", range(1, len(DATA + CONTROL)))
-def test_withholds_data_until_its_offset_arrives(cut: int) -> None:
+async def test_withholds_data_until_its_offset_arrives(cut: int) -> None:
     """Data without its offset would be delivered twice, because the browser resumes from the previous offset."""
-
-    async def main() -> None:
-        events = DATA + CONTROL
-        proxy = ReadProxy(["http://dying", "http://healthy"], lambda *_: True)
-        proxy._client = httpx.AsyncClient(
-            transport=FailingTransport(b": alive\n\n", events + events[:cut], events[cut:] + DATA)
-        )
-        async with browser_for(make_app(proxy)) as browser:
-            assert (await browser.get("/streams/x?live=sse")).content == b": alive\n\n" + events + events
-            assert (await browser.get("/streams/x")).content == b"healthy"
-
-    asyncio.run(main())
+    events = DATA + CONTROL
+    proxy = ReadProxy(["http://dying", "http://healthy"], lambda *_: True)
+    proxy._client = httpx.AsyncClient(
+        transport=FailingTransport(b": alive\n\n", events + events[:cut], events[cut:] + DATA)
+    )
+    async with browser_for(make_app(proxy)) as browser:
+        assert (await browser.get("/streams/x?live=sse")).content == b": alive\n\n" + events + events
+        assert (await browser.get("/streams/x")).content == b"healthy"
 
 
-def test_returns_503_when_cluster_is_unreachable() -> None:
-    async def main() -> None:
-        proxy = ReadProxy("http://127.0.0.1:1", lambda *_: True)
-        async with browser_for(make_app(proxy)) as browser:
-            response = await browser.get("/streams/x")
-            event_source = await browser.get("/streams/x?live=sse", headers={"last-event-id": "1"})
-        assert (event_source.status_code, event_source.text) == (200, "retry:1000\n")
-        assert (response.status_code, response.headers["retry-after"]) == (503, "1")
-        await proxy.aclose()
-
-    asyncio.run(main())
+async def test_returns_503_when_cluster_is_unreachable() -> None:
+    proxy = ReadProxy("http://127.0.0.1:1", lambda *_: True)
+    async with browser_for(make_app(proxy)) as browser:
+        response = await browser.get("/streams/x")
+        event_source = await browser.get("/streams/x?live=sse", headers={"last-event-id": "1"})
+    assert (event_source.status_code, event_source.text) == (200, "retry:1000\n")
+    assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+    await proxy.aclose()
 
 
-def test_concurrent_requests_fail_over_once() -> None:
+async def test_concurrent_requests_fail_over_once() -> None:
     """Regression: both requests rotated the node list, so the second one tried the dead node again."""
 
     class OneDeadNode(httpx.AsyncBaseTransport):
@@ -136,12 +124,9 @@ def test_concurrent_requests_fail_over_once() -> None:
                 raise httpx.ConnectError("connection refused")
             return httpx.Response(200, text="healthy")
 
-    async def main() -> None:
-        proxy = ReadProxy(["http://dead", "http://healthy"], lambda *_: True)
-        proxy._client = httpx.AsyncClient(transport=OneDeadNode())
-        async with browser_for(make_app(proxy)) as browser:
-            responses = await asyncio.gather(*(browser.get("/streams/x") for _ in range(4)))
-        assert [response.status_code for response in responses] == [200] * 4
-        assert proxy._urls[0] == "http://healthy"
-
-    asyncio.run(main())
+    proxy = ReadProxy(["http://dead", "http://healthy"], lambda *_: True)
+    proxy._client = httpx.AsyncClient(transport=OneDeadNode())
+    async with browser_for(make_app(proxy)) as browser:
+        responses = await asyncio.gather(*(browser.get("/streams/x") for _ in range(4)))
+    assert [response.status_code for response in responses] == [200] * 4
+    assert proxy._urls[0] == "http://healthy"

@@ -17,10 +17,10 @@ from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT
 from durable_streams_client.errors import OutcomeUnknownError, PermissionDeniedError, TooLargeError
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
-from tests.client.ai.apps import FakeResponse, browser_for, run_script
+from tests.client.ai.apps import FakeResponse, browser_for, chat_client
 from tests.support.server_process import Server
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
 RUN = {"threadId": "t", "runId": "r"}
 START_EVENTS = ({"type": "RUN_STARTED", **RUN}, {"type": "TEXT_MESSAGE_START", "messageId": "a", "role": "assistant"})
@@ -71,8 +71,8 @@ def assert_ends_open_items(events: list[Any], terminal_type: str) -> None:
     assert events[3].items() >= RUN.items()
 
 
-def test_snapshot_ends_before_response_in_flight(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_snapshot_ends_before_response_in_flight(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with ChatSessions(client) as sessions, browser_for(make_app(sessions, model_response)) as browser:
             stream = await sessions.open(chat)
@@ -92,23 +92,18 @@ def test_snapshot_ends_before_response_in_flight(server: Server) -> None:
             assert messages[1]["parts"] == [{"type": "text", "content": "because"}]
             assert offset == (await stream.head()).offset
 
-    run_script(server, script)
 
-
-def test_snapshot_ends_before_response_that_only_library_can_build(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
-        async with ChatSessions(client) as sessions:
-            await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, {"type": "ACTIVITY_SNAPSHOT"})
-            messages, offset = await sessions.materialize_snapshot(chat)
-            assert messages == [USER_MESSAGE]
-            assert (await (await sessions.open(chat)).read(offset)).json()[1] == START_EVENTS[0]
-
-    run_script(server, script)
+async def test_snapshot_ends_before_response_that_only_library_can_build(server: Server) -> None:
+    async with chat_client(server) as (client, chat), ChatSessions(client) as sessions:
+        await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, {"type": "ACTIVITY_SNAPSHOT"})
+        messages, offset = await sessions.materialize_snapshot(chat)
+        assert messages == [USER_MESSAGE]
+        assert (await (await sessions.open(chat)).read(offset)).json()[1] == START_EVENTS[0]
 
 
 @pytest.mark.parametrize("cause", ["stop", "error", "shutdown"])
-def test_interrupted_response_leaves_nothing_open(server: Server, cause: str) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_interrupted_response_leaves_nothing_open(server: Server, cause: str) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with ChatSessions(client, drain_timeout_s=0, lease_duration_s=2) as sessions:
             await sessions.durable_chat_session_response(chat, [USER_MESSAGE], model_response)
@@ -126,11 +121,9 @@ def test_interrupted_response_leaves_nothing_open(server: Server, cause: str) ->
                 await read_until(stream.consume(offset).iter_json(), "CUSTOM")
         assert_ends_open_items((await stream.read(offset)).json(), "RUN_ERROR" if cause == "error" else "RUN_FINISHED")
 
-    run_script(server, script)
 
-
-def test_lease_ends_run_of_dead_writer(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_lease_ends_run_of_dead_writer(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         model_response, sessions = FakeResponse(), ChatSessions(client)
         events = (await sessions.open(chat)).consume().iter_json()
         async with Client(server.url) as dying_client:
@@ -144,11 +137,9 @@ def test_lease_ends_run_of_dead_writer(server: Server) -> None:
         assert [message["id"] for message in messages] == ["q", "a", "next"]
         assert messages[1]["metadata"]["error"] == DEFAULT_ERROR_TEXT
 
-    run_script(server, script)
 
-
-def test_stop_ends_responses_that_have_no_events_yet(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_stop_ends_responses_that_have_no_events_yet(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         sources = [FakeResponse(), FakeResponse()]
         async with ChatSessions(client, lease_duration_s=1) as sessions:
             for source in sources:
@@ -162,15 +153,12 @@ def test_stop_ends_responses_that_have_no_events_yet(server: Server) -> None:
             await sessions.stop_response(chat)
             assert (await sessions.materialize_snapshot(chat))[1] == page.next_offset
 
-    run_script(server, script)
 
-
-def test_concurrent_stops_end_response_that_starts_between_them(
+async def test_concurrent_stops_end_response_that_starts_between_them(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     release_lease = Producer.release_lease
-
-    async def script(client: Client, chat: str) -> None:
+    async with chat_client(server) as (client, chat):
         gates: asyncio.Queue[asyncio.Event] = asyncio.Queue()
 
         async def release_when_allowed(producer: Producer, *records: Any) -> Any:
@@ -192,11 +180,10 @@ def test_concurrent_stops_end_response_that_starts_between_them(
             _, offset = await sessions.materialize_snapshot(chat)
             assert offset == (await (await sessions.open(chat)).head()).offset
 
-    run_script(server, script)
 
+async def test_stop_succeeds_if_its_own_lease_expires(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with chat_client(server) as (client, chat):
 
-def test_stop_succeeds_if_its_own_lease_expires(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def script(client: Client, chat: str) -> None:
         async def stall(producer: Producer, *records: Any) -> Any:
             monkeypatch.undo()
             producer._lease.stop()
@@ -208,49 +195,41 @@ def test_stop_succeeds_if_its_own_lease_expires(server: Server, monkeypatch: pyt
             monkeypatch.setattr(Producer, "release_lease", stall)
             assert (await ChatSessions(client, lease_duration_s=1).stop_response(chat)).status_code == 204
 
-    run_script(server, script)
 
-
-def test_stop_before_first_event_logs_no_error(server: Server, caplog: pytest.LogCaptureFixture) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_stop_before_first_event_logs_no_error(server: Server, caplog: pytest.LogCaptureFixture) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with ChatSessions(client, lease_duration_s=60) as sessions:
             await sessions.durable_chat_session_response(chat, [], model_response)
             await sessions.stop_response(chat)
             model_response.emit(*START_EVENTS)
-
-    run_script(server, script)
     assert "model response failed" not in caplog.text
 
 
-def test_only_intermediate_runs_keep_finish_reason_tool_calls(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_only_intermediate_runs_keep_finish_reason_tool_calls(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         run = (START_EVENTS[0], {"type": "RUN_FINISHED", **RUN, "finishReason": "tool_calls"})
         async with ChatSessions(client) as sessions:
             await respond(sessions, chat, [], *run, *run)
             events = (await (await sessions.open(chat)).read()).json()
         assert [event["finishReason"] for event in events if event["type"] == "RUN_FINISHED"] == ["tool_calls", None]
 
-    run_script(server, script)
 
-
-def test_resent_message_replaces_its_response(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
-        async with ChatSessions(client) as sessions:
-            for attempt in range(2):
-                await respond(sessions, chat, [USER_MESSAGE], {**START_EVENTS[1], "messageId": f"a{attempt}"})
-            messages, _ = await sessions.materialize_snapshot(chat)
-            assert [item["id"] for item in messages] == ["q", "a1"]
-            assert messages[0] == USER_MESSAGE
-
-    run_script(server, script)
+async def test_resent_message_replaces_its_response(server: Server) -> None:
+    async with chat_client(server) as (client, chat), ChatSessions(client) as sessions:
+        for attempt in range(2):
+            await respond(sessions, chat, [USER_MESSAGE], {**START_EVENTS[1], "messageId": f"a{attempt}"})
+        messages, _ = await sessions.materialize_snapshot(chat)
+        assert [item["id"] for item in messages] == ["q", "a1"]
+        assert messages[0] == USER_MESSAGE
 
 
 @pytest.mark.parametrize(("message", "added_ids"), [(USER_MESSAGE, []), (IMAGE_MESSAGE, ["image"])])
-def test_copy_of_history_keeps_concurrent_message(
+async def test_copy_of_history_keeps_concurrent_message(
     server: Server, monkeypatch: pytest.MonkeyPatch, message: Any, added_ids: list[str]
 ) -> None:
-    async def script(client: Client, chat: str) -> None:
+    async with chat_client(server) as (client, chat):
+
         async def read_then_send(stream: Stream, *args: Any, **kwargs: Any) -> Any:
             monkeypatch.undo()
             page = await stream.read(*args, **kwargs)
@@ -265,11 +244,9 @@ def test_copy_of_history_keeps_concurrent_message(
         assert [item["id"] for item in messages] == ["q", "a", "concurrent", *added_ids]
         assert message in messages
 
-    run_script(server, script)
-
 
 @pytest.mark.parametrize("outcome", ["committed", "lost", "too large"])
-def test_file_is_stored_once_if_copy_of_history_fails(
+async def test_file_is_stored_once_if_copy_of_history_fails(
     server: Server, monkeypatch: pytest.MonkeyPatch, outcome: str
 ) -> None:
     async def fail_once(stream: Stream, *args: Any, **kwargs: Any) -> None:
@@ -278,18 +255,16 @@ def test_file_is_stored_once_if_copy_of_history_fails(
             await stream.append(*args, **kwargs)
         raise TooLargeError(outcome) if outcome == "too large" else OutcomeUnknownError(outcome)
 
-    async def script(client: Client, chat: str) -> None:
+    async with chat_client(server) as (client, chat):
         async with ChatSessions(client) as sessions:
             monkeypatch.setattr(Stream, "append", fail_once)
             await respond(sessions, chat, [IMAGE_MESSAGE])
             (message,), _ = await sessions.materialize_snapshot(chat)
         assert (message["metadata"]["attachments"] if outcome == "too large" else message["parts"]) == [IMAGE]
 
-    run_script(server, script)
 
-
-def test_file_does_not_cut_off_response_in_flight(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_file_does_not_cut_off_response_in_flight(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with ChatSessions(client) as sessions:
             await sessions.durable_chat_session_response(chat, [], model_response)
@@ -301,11 +276,9 @@ def test_file_does_not_cut_off_response_in_flight(server: Server) -> None:
         assert answer["parts"] == [{"type": "text", "content": "because"}]
         assert question["metadata"]["attachments"] == [IMAGE]
 
-    run_script(server, script)
 
-
-def test_resent_message_stops_response_in_flight(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_resent_message_stops_response_in_flight(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with ChatSessions(client, drain_timeout_s=5) as sessions:
             await sessions.durable_chat_session_response(chat, [USER_MESSAGE], model_response)
@@ -314,11 +287,9 @@ def test_resent_message_stops_response_in_flight(server: Server) -> None:
         messages, _ = await sessions.materialize_snapshot(chat)
         assert [item["id"] for item in messages] == ["q", "new"]
 
-    run_script(server, script)
 
-
-def test_stores_files_and_tool_results_of_browser(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_stores_files_and_tool_results_of_browser(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         question = {**USER_MESSAGE, "parts": [IMAGE]}
         result = {"type": "tool-result", "toolCallId": "c", "content": '{"legs":4}', "state": "complete"}
         async with ChatSessions(client) as sessions:
@@ -328,60 +299,48 @@ def test_stores_files_and_tool_results_of_browser(server: Server) -> None:
         call = {"type": "tool-call", "id": "c", "name": "look", "arguments": "{}", "input": {}, "output": {"legs": 4}}
         assert (stored_question, answer["parts"]) == (question, [{**call, "state": "complete"}, result])
 
-    run_script(server, script)
 
-
-def test_stop_does_not_create_chat(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_stop_does_not_create_chat(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         async with ChatSessions(client) as sessions:
             assert (await sessions.stop_response(chat)).status_code == 204
         assert [messages async for messages in client.list(f"sessions/{chat}")] == []
 
-    run_script(server, script)
 
-
-def test_page_reads_chat_at_its_id_encoded_once(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_page_reads_chat_at_its_id_encoded_once(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         chat_id = f"team:{chat} ä/%41?#"
         await ChatSessions(client).open(chat_id)
         async with httpx.AsyncClient() as browser:
             assert (await browser.get(f"{server.url}/v1/stream/sessions/{quote(chat_id, safe='')}")).status_code == 200
 
-    run_script(server, script)
 
-
-def test_ids_that_are_invalid_in_paths_get_distinct_streams(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_ids_that_are_invalid_in_paths_get_distinct_streams(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         sessions = ChatSessions(client, prefix=chat)
         chat_ids = ["..", "hex~2e2e", "a//b", "/", "a\n", "\ud83d"]
         for chat_id in chat_ids:
             await sessions.open(chat_id)
         assert len([listed async for listed in client.list(f"{chat}/")]) == len(chat_ids)
 
-    run_script(server, script)
 
-
-def test_drops_raw_events_and_repeated_content(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_drops_raw_events_and_repeated_content(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         raw, delta = {"type": "RAW", "event": "prompt"}, {**text_delta("x"), "rawEvent": "prompt"}
         async with ChatSessions(client) as sessions:
             await respond(sessions, chat, [], *START_EVENTS, raw, delta)
             events = (await (await sessions.open(chat)).read()).json()
         assert events[3] == {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "x"}
 
-    run_script(server, script)
 
-
-def test_writes_response_without_read_permission(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_response_without_read_permission(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     async def deny_read(*_: object, **__: object) -> None:
         raise PermissionDeniedError("this token may only append")
 
-    async def script(client: Client, chat: str) -> None:
+    async with chat_client(server) as (client, chat):
         async with ChatSessions(client) as sessions:
             with monkeypatch.context() as patch:
                 patch.setattr(Stream, "read", deny_read)
                 await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, text_delta("x"))
             messages, _ = await sessions.materialize_snapshot(chat)
         assert [message["parts"][0]["content"] for message in messages] == ["why?", "x"]
-
-    run_script(server, script)

@@ -11,10 +11,10 @@ from starlette.responses import Response
 
 from durable_streams_client import Client
 from durable_streams_client.ai import UIMessageStreams
-from tests.client.ai.apps import FakeResponse, browser_for, read_until_closed, run_script
+from tests.client.ai.apps import FakeResponse, browser_for, chat_client, read_until_closed
 from tests.support.server_process import Server
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
 READ_URL = "/streams"
 
@@ -44,8 +44,8 @@ def stream_path(response: Any) -> str:
     return url.removeprefix(f"{READ_URL}/")
 
 
-def test_response_is_resumable_until_complete(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_response_is_resumable_until_complete(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with (
             UIMessageStreams(client, READ_URL) as chats,
@@ -70,11 +70,9 @@ def test_response_is_resumable_until_complete(server: Server) -> None:
             )
             await browser.post(f"/api/chat/{chat}/stop")
 
-    run_script(server, script)
 
-
-def test_error_chunk_hides_exception_text(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_error_chunk_hides_exception_text(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with (
             UIMessageStreams(client, READ_URL) as chats,
@@ -86,14 +84,11 @@ def test_error_chunk_hides_exception_text(server: Server) -> None:
             assert (start, error["type"]) == ({"type": "start"}, "error")
             assert "sk-123" not in error["errorText"]
 
-    run_script(server, script)
-
 
 @pytest.mark.parametrize("chunk", [{"at": date(2026, 1, 1)}, {"score": math.nan}])
-def test_unserializable_chunk_ends_response(server: Server, chunk: dict[str, Any]) -> None:
+async def test_unserializable_chunk_ends_response(server: Server, chunk: dict[str, Any]) -> None:
     """Regression: no error chunk was written, so readers waited forever."""
-
-    async def script(client: Client, chat: str) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with (
             UIMessageStreams(client, READ_URL) as chats,
@@ -105,11 +100,9 @@ def test_unserializable_chunk_ends_response(server: Server, chunk: dict[str, Any
             assert (start, error["type"]) == ({"type": "start"}, "error")
             assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
 
-    run_script(server, script)
 
-
-def test_stop_aborts_older_concurrent_response(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_stop_aborts_older_concurrent_response(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         slow, fast = FakeResponse(), FakeResponse()
         async with UIMessageStreams(client, READ_URL) as chats, browser_for(make_app(chats, [slow, fast])) as browser:
             first, second = [await browser.post("/api/chat", json={"id": chat}) for _ in range(2)]
@@ -119,11 +112,9 @@ def test_stop_aborts_older_concurrent_response(server: Server) -> None:
             await browser.post(f"/api/chat/{chat}/stop")
             assert await read_until_closed(client, stream_path(first)) == [{"type": "abort"}]
 
-    run_script(server, script)
 
-
-def test_any_process_can_stop_response(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_any_process_can_stop_response(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         stopped_locally, stopped_remotely = FakeResponse(), FakeResponse()
         async with (
             UIMessageStreams(client, READ_URL) as chats,
@@ -142,11 +133,9 @@ def test_any_process_can_stop_response(server: Server) -> None:
                 assert await read_until_closed(client, stream_path(created)) == [{"type": "start"}, {"type": "abort"}]
             assert (await browser.post(f"/api/chat/{chat}/stop")).status_code == 204
 
-    run_script(server, script)
 
-
-def test_shutdown_writes_abort_chunk(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_shutdown_writes_abort_chunk(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         async with (
             UIMessageStreams(client, READ_URL, drain_timeout_s=0.1) as chats,
@@ -157,11 +146,9 @@ def test_shutdown_writes_abort_chunk(server: Server) -> None:
         assert model_response.ended.is_set()
         assert await read_until_closed(client, stream_path(created)) == [{"type": "start"}, {"type": "abort"}]
 
-    run_script(server, script)
 
-
-def test_await_mode_returns_final_offset(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_await_mode_returns_final_offset(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         model_response.emit({"type": "start"}, {"type": "done"}, None)
         async with (
@@ -174,22 +161,18 @@ def test_await_mode_returns_final_offset(server: Server) -> None:
             assert (stored.closed, stored.next_offset) == (True, created.json()["finalOffset"])
             assert stored.json() == [{"type": "start"}]  # pydantic-ai's "done" chunk is dropped.
 
-    run_script(server, script)
-
 
 @pytest.mark.parametrize("suffix", [":ä %41?#", "/a", "/../b", "\n"])
-def test_any_chat_id_is_readable_and_separate(server: Server, suffix: str) -> None:
-    async def script(client: Client, chat: str) -> None:
-        async with (
-            UIMessageStreams(client, f"{server.url}/v1/stream", drain_timeout_s=0) as chats,
-            httpx.AsyncClient() as browser,
-        ):
-            created = await chats.ui_message_stream_response(chat + suffix, FakeResponse())
-            assert (await browser.get(created.headers["location"])).status_code == 200
-            assert (await chats.resume_response(chat + suffix)).status_code == 200
-            assert (await chats.resume_response(chat)).status_code == 204
-
-    run_script(server, script)
+async def test_any_chat_id_is_readable_and_separate(server: Server, suffix: str) -> None:
+    async with (
+        chat_client(server) as (client, chat),
+        UIMessageStreams(client, f"{server.url}/v1/stream", drain_timeout_s=0) as chats,
+        httpx.AsyncClient() as browser,
+    ):
+        created = await chats.ui_message_stream_response(chat + suffix, FakeResponse())
+        assert (await browser.get(created.headers["location"])).status_code == 200
+        assert (await chats.resume_response(chat + suffix)).status_code == 200
+        assert (await chats.resume_response(chat)).status_code == 204
 
 
 @pytest.mark.parametrize(
@@ -201,25 +184,21 @@ def test_any_chat_id_is_readable_and_separate(server: Server, suffix: str) -> No
         (RuntimeError("no model"), "question", 200),
     ],
 )
-def test_replays_finished_response_that_page_lacks(
+async def test_replays_finished_response_that_page_lacks(
     server: Server, chunk: Any, last_message_id: str, status: int
 ) -> None:
-    async def script(client: Client, chat: str) -> None:
+    async with chat_client(server) as (client, chat):
         model_response = FakeResponse()
         model_response.emit(chunk, None)
         async with UIMessageStreams(client, READ_URL) as chats:
             await chats.ui_message_stream_response(chat, model_response)
         assert (await chats.resume_response(chat, last_message_id=last_message_id)).status_code == status
 
-    run_script(server, script)
 
-
-def test_lease_ends_response_of_dead_writer(server: Server) -> None:
-    async def script(client: Client, chat: str) -> None:
+async def test_lease_ends_response_of_dead_writer(server: Server) -> None:
+    async with chat_client(server) as (client, chat):
         async with Client(server.url) as dying_client:
             chats = UIMessageStreams(dying_client, "", lease_duration_s=1, format_error=lambda error: error.code)
             created = await chats.ui_message_stream_response(chat, FakeResponse())
         chunks = await read_until_closed(client, created.headers["location"].removeprefix("/"))
         assert chunks == [{"type": "error", "errorText": "lease_expired"}]
-
-    run_script(server, script)

@@ -4,15 +4,15 @@ import pytest
 
 from durable_streams_client import Client
 from durable_streams_client.ai import ChatSessions, UIMessageStreams
-from tests.client.ai.apps import FakeResponse, run_script
+from tests.client.ai.apps import FakeResponse, chat_client
 from tests.support.server_process import Server
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
 
 @pytest.mark.parametrize("frontend", ["vercel", "tanstack"])
-def test_error_does_not_reach_recreated_stream(server: Server, target: str, frontend: str) -> None:
-    async def script(_: Client, chat: str) -> None:
+async def test_error_does_not_reach_recreated_stream(server: Server, target: str, frontend: str) -> None:
+    async with chat_client(server) as (_, chat):
         model_response = FakeResponse()
         async with Client(target) as client:
             async with UIMessageStreams(client, "") as chats, ChatSessions(client) as sessions:
@@ -27,5 +27,3 @@ def test_error_does_not_reach_recreated_stream(server: Server, target: str, fron
                 model_response.emit(RuntimeError("broken"))
             page = await stream.read()
         assert (page.json(), page.closed) == ([], False)
-
-    run_script(server, script)

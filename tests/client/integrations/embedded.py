@@ -1,19 +1,18 @@
 """An embedded node, and a client whose requests a test can observe and disturb."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 from durable_streams_client import Client, OutcomeUnknownError
 from durable_streams_cluster import EmbeddedNode
 
 
-def run_with_client(test: Callable[[Client], Awaitable[None]], **settings: Any) -> None:
-    async def main() -> None:
-        async with asyncio.timeout(60), EmbeddedNode(None, **settings) as node, node.client() as client:
-            await test(client)
-
-    asyncio.run(main())
+@asynccontextmanager
+async def embedded_client(**settings: Any) -> AsyncIterator[Client]:
+    async with EmbeddedNode(None, **settings) as node, node.client() as client:
+        yield client
 
 
 def intercept_next(client: Client, method: str, interceptor: Callable[[Callable[[], Any]], Awaitable[Any]]) -> None:

@@ -18,12 +18,14 @@ import pytest
 from durable_streams_client import Client
 from tests.client.integrations.embedded import (
     count_read_bytes,
+    embedded_client,
     intercept_next,
     lose_request,
     lose_response,
-    run_with_client,
 )
 from tests.support.virtual_time_node import settle
+
+pytestmark = pytest.mark.loop("asyncio", timeout_s=60)
 
 MODULE = "durable_streams_client.integrations.mcp"
 
@@ -171,120 +173,96 @@ def test_rejects_invalid_ttl() -> None:
 
 
 @pytest.mark.parametrize("version", ["2025-06-18", "2025-11-25"])
-def test_resume_during_notifications_delivers_each_once_in_order(version: str) -> None:
-    async def main(client: Client) -> None:
-        async with serve(client) as start_call:
-            call, texts = await start_call(version), [str(number) for number in range(30)]
-            await call.notify(*texts[:10])
-            _, received = await asyncio.gather(call.notify(*texts[10:]), receive_until(call.resume(), texts[-1]))
-            assert received == texts
-
-    run_with_client(main)
+async def test_resume_during_notifications_delivers_each_once_in_order(version: str) -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        call, texts = await start_call(version), [str(number) for number in range(30)]
+        await call.notify(*texts[:10])
+        _, received = await asyncio.gather(call.notify(*texts[10:]), receive_until(call.resume(), texts[-1]))
+        assert received == texts
 
 
-def test_priming_event_resumes_from_start_of_its_request() -> None:
-    async def main(client: Client) -> None:
-        async with serve(client) as start_call:
-            call = await start_call()
-            await call.notify("second")
-            assert await receive_until(call.resume(call.event_ids[0]), "second") == ["first", "second"]
-
-    run_with_client(main)
+async def test_priming_event_resumes_from_start_of_its_request() -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        call = await start_call()
+        await call.notify("second")
+        assert await receive_until(call.resume(call.event_ids[0]), "second") == ["first", "second"]
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-def test_event_between_replay_and_live_delivery_is_not_lost(is_cut: bool) -> None:
-    async def main(client: Client) -> None:
-        async with serve(client) as start_call:
-            call = await start_call()
-            await call.notify("replayed")
-            await wait_until_stored(client, "replayed")
-            sizes = count_read_bytes(client)
-            connection = call.resume()  # It does not receive yet, so the priming event cannot be sent.
-            while len(b"[]") not in sizes:  # The replay ends with an empty page.
-                await settle()
-            await call.notify("between")
-            for _ in range(3):  # Leave time for an append to commit.
-                await client.stream("other").create()
-            if is_cut:
-                await connection.cut()
-                connection = call.resume()
-            _, received = await asyncio.gather(call.notify("live"), receive_until(connection, "live"))
-            assert received == ["replayed", "between", "live"]
-
-    run_with_client(main)
-
-
-def test_replay_reads_only_recent_events() -> None:
-    async def main(client: Client) -> None:
-        async with serve(client) as start_call:
-            call = await start_call()
-            await call.notify("old" * 50_000, *map(str, range(110)))
-            await wait_until_stored(client, "109")
-            connection = call.resume()
-            while (event := await connection.receive())[1] != "108":
-                pass
+async def test_event_between_replay_and_live_delivery_is_not_lost(is_cut: bool) -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        call = await start_call()
+        await call.notify("replayed")
+        await wait_until_stored(client, "replayed")
+        sizes = count_read_bytes(client)
+        connection = call.resume()  # It does not receive yet, so the priming event cannot be sent.
+        while len(b"[]") not in sizes:  # The replay ends with an empty page.
+            await settle()
+        await call.notify("between")
+        for _ in range(3):  # Leave time for an append to commit.
+            await client.stream("other").create()
+        if is_cut:
             await connection.cut()
-            sizes = count_read_bytes(client)
-            assert await receive_until(call.resume(event[0]), "109") == ["109"]
-            assert sum(sizes) < 100_000
+            connection = call.resume()
+        _, received = await asyncio.gather(call.notify("live"), receive_until(connection, "live"))
+        assert received == ["replayed", "between", "live"]
 
-    run_with_client(main)
+
+async def test_replay_reads_only_recent_events() -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        call = await start_call()
+        await call.notify("old" * 50_000, *map(str, range(110)))
+        await wait_until_stored(client, "109")
+        connection = call.resume()
+        while (event := await connection.receive())[1] != "108":
+            pass
+        await connection.cut()
+        sizes = count_read_bytes(client)
+        assert await receive_until(call.resume(event[0]), "109") == ["109"]
+        assert sum(sizes) < 100_000
 
 
 @pytest.mark.parametrize("fault", [lose_request, lose_response])
-def test_event_is_stored_once_after_unknown_outcome(fault: Any) -> None:
-    async def main(client: Client) -> None:
-        async with serve(client) as start_call:
-            intercept_next(client, "create", fault)
-            call = await start_call()
-            intercept_next(client, "begin_append", fault)
-            await call.notify("retried", "last")
-            records = await wait_until_stored(client, "last")
-            assert [record["message"]["params"]["message"] for record in records[1:]] == ["first", "retried", "last"]
-
-    run_with_client(main)
+async def test_event_is_stored_once_after_unknown_outcome(fault: Any) -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        intercept_next(client, "create", fault)
+        call = await start_call()
+        intercept_next(client, "begin_append", fault)
+        await call.notify("retried", "last")
+        records = await wait_until_stored(client, "last")
+        assert [record["message"]["params"]["message"] for record in records[1:]] == ["first", "retried", "last"]
 
 
-def test_sessions_with_same_request_id_are_isolated() -> None:
-    async def main(client: Client) -> None:
-        async with serve(client) as start_call:
-            victim, attacker = await start_call(), await start_call()
-            await victim.notify("secret")
-            await attacker.notify("own")
-            own_id = attacker.event_ids[0]
-            for event_id in (*victim.event_ids, "-1", f"../{own_id}", f"{own_id}f", own_id + "ff" * 1000):
-                await attacker.resume(event_id).task  # The response would block if it had an event.
-            assert await receive_until(attacker.resume(), "own") == ["own"]
-            assert await receive_until(victim.resume(), "secret") == ["secret"]
-
-    run_with_client(main)
+async def test_sessions_with_same_request_id_are_isolated() -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        victim, attacker = await start_call(), await start_call()
+        await victim.notify("secret")
+        await attacker.notify("own")
+        own_id = attacker.event_ids[0]
+        for event_id in (*victim.event_ids, "-1", f"../{own_id}", f"{own_id}f", own_id + "ff" * 1000):
+            await attacker.resume(event_id).task  # The response would block if it had an event.
+        assert await receive_until(attacker.resume(), "own") == ["own"]
+        assert await receive_until(victim.resume(), "secret") == ["secret"]
 
 
-def test_session_continues_after_its_events_expire() -> None:
-    async def main(client: Client) -> None:
-        async with serve(client) as start_call:
-            call = await start_call()
-            (stream,) = [stream async for stream in client.list("mcp/")]
-            assert stream.ttl_s == 3600
-            await client.stream(stream.path).delete()
-            connection = call.resume()
-            assert (await connection.receive())[1] is None
-            await call.notify("live")
-            assert await receive_until(connection, "live") == ["live"]
-            await connection.cut()
-            assert await receive_until(call.resume(), "live") == ["live"]
-
-    run_with_client(main)
+async def test_session_continues_after_its_events_expire() -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        call = await start_call()
+        (stream,) = [stream async for stream in client.list("mcp/")]
+        assert stream.ttl_s == 3600
+        await client.stream(stream.path).delete()
+        connection = call.resume()
+        assert (await connection.receive())[1] is None
+        await call.notify("live")
+        assert await receive_until(connection, "live") == ["live"]
+        await connection.cut()
+        assert await receive_until(call.resume(), "live") == ["live"]
 
 
-def test_session_survives_garbage_collection() -> None:
-    async def main(client: Client) -> None:
-        async with serve(client) as start_call:
-            await start_call()  # Long-lived tasks of libraries inherit the context of the first session.
-            call = await start_call()
-            call.connections.clear()
-            gc.collect()
-            assert await receive_until(call.resume(call.event_ids[0]), "first") == ["first"]
-
-    run_with_client(main)
+async def test_session_survives_garbage_collection() -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        await start_call()  # Long-lived tasks of libraries inherit the context of the first session.
+        call = await start_call()
+        call.connections.clear()
+        gc.collect()
+        assert await receive_until(call.resume(call.event_ids[0]), "first") == ["first"]

@@ -13,11 +13,13 @@ import pytest
 from durable_streams_client import Client, OverloadedError, TooLargeError
 from tests.client.integrations.embedded import (
     count_read_bytes,
+    embedded_client,
     intercept_next,
     lose_request,
     lose_response,
-    run_with_client,
 )
+
+pytestmark = pytest.mark.loop("asyncio", timeout_s=60)
 
 MODULE = "durable_streams_client.integrations.openai_agents"
 
@@ -39,8 +41,8 @@ def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         importlib.import_module(MODULE)
 
 
-def test_items_behave_like_a_stack() -> None:
-    async def main(client: Client) -> None:
+async def test_items_behave_like_a_stack() -> None:
+    async with embedded_client() as client:
         session, expected = open_session(client), []
         for step in ("-", "", "abc", "-", "d", "ef", *"----", "g\ud800", *"----", "h"):
             if step == "-":
@@ -52,11 +54,9 @@ def test_items_behave_like_a_stack() -> None:
             assert await session.get_items(2) == expected[-2:]
         assert await session.get_items(0) == await session.get_items(-1) == []
 
-    run_with_client(main)
 
-
-def test_limit_reads_only_newest_records() -> None:
-    async def main(client: Client) -> None:
+async def test_limit_reads_only_newest_records() -> None:
+    async with embedded_client() as client:
         from agents.memory import SessionSettings
 
         session = open_session(client, session_settings=SessionSettings(limit=2))
@@ -70,21 +70,17 @@ def test_limit_reads_only_newest_records() -> None:
         assert await session.get_items(3) == items(15, 16, 17)
         assert max(sizes) < 10_000
 
-    run_with_client(main)
 
-
-def test_rejected_add_stores_no_item() -> None:
-    async def main(client: Client) -> None:
+async def test_rejected_add_stores_no_item() -> None:
+    async with embedded_client(max_append_bytes="1MiB") as client:
         session = open_session(client)
         with pytest.raises(TooLargeError):
             await session.add_items(items("small", "x" * 2**21))
         assert await session.get_items() == []
 
-    run_with_client(main, max_append_bytes="1MiB")
 
-
-def test_concurrent_writers_add_and_pop_each_item_once() -> None:
-    async def main(client: Client) -> None:
+async def test_concurrent_writers_add_and_pop_each_item_once() -> None:
+    async with embedded_client() as client:
         await asyncio.gather(*(open_session(client).add_items(items(n, -n)) for n in range(1, 5)))
         stored = [int(item["content"]) for item in await open_session(client).get_items()]
         assert sorted(stored[::2]) == [1, 2, 3, 4]
@@ -92,12 +88,10 @@ def test_concurrent_writers_add_and_pop_each_item_once() -> None:
         popped = await asyncio.gather(*(open_session(client).pop_item() for _ in range(9)))
         assert sorted(int(item["content"]) for item in popped if item) == sorted(stored)
 
-    run_with_client(main)
-
 
 @pytest.mark.parametrize("fault", [lose_request, lose_response])
-def test_change_takes_effect_once_after_unknown_outcome(fault: Any) -> None:
-    async def main(client: Client) -> None:
+async def test_change_takes_effect_once_after_unknown_outcome(fault: Any) -> None:
+    async with embedded_client() as client:
         session = open_session(client)
         intercept_next(client, "create", fault)
         intercept_next(client, "begin_append", fault)
@@ -106,11 +100,10 @@ def test_change_takes_effect_once_after_unknown_outcome(fault: Any) -> None:
         assert [await session.pop_item()] == items("c")
         assert await session.get_items() == items("a", "b")
 
-    run_with_client(main)
 
+async def test_pop_does_not_mistake_rival_pop_for_its_own() -> None:
+    async with embedded_client() as client:
 
-def test_pop_does_not_mistake_rival_pop_for_its_own() -> None:
-    async def main(client: Client) -> None:
         async def pop_first(send: Any) -> None:
             assert [await open_session(client).pop_item()] == items("b")
             await lose_request(send)
@@ -119,12 +112,10 @@ def test_pop_does_not_mistake_rival_pop_for_its_own() -> None:
         intercept_next(client, "begin_append", pop_first)
         assert [await open_session(client).pop_item()] == items("a")
 
-    run_with_client(main)
-
 
 @pytest.mark.parametrize("method", ["read", "begin_append"])
-def test_pop_restarts_if_session_is_cleared_and_refilled(method: str) -> None:
-    async def main(client: Client) -> None:
+async def test_pop_restarts_if_session_is_cleared_and_refilled(method: str) -> None:
+    async with embedded_client() as client:
         session = open_session(client)
 
         async def refill_first(send: Any) -> Any:
@@ -136,11 +127,9 @@ def test_pop_restarts_if_session_is_cleared_and_refilled(method: str) -> None:
         intercept_next(client, method, refill_first)
         assert [await session.pop_item()] == items("new")
 
-    run_with_client(main)
 
-
-def test_writer_gives_up_if_it_keeps_losing() -> None:
-    async def main(client: Client) -> None:
+async def test_writer_gives_up_if_it_keeps_losing() -> None:
+    async with embedded_client() as client:
         rival = open_session(client)
 
         async def add_first(send: Any) -> Any:
@@ -154,11 +143,10 @@ def test_writer_gives_up_if_it_keeps_losing() -> None:
         with pytest.raises(OverloadedError, match="other writers"):
             await session.add_items(items("loser"))
 
-    run_with_client(main)
 
+async def test_add_succeeds_if_rival_creates_stream_with_other_ttl() -> None:
+    async with embedded_client() as client:
 
-def test_add_succeeds_if_rival_creates_stream_with_other_ttl() -> None:
-    async def main(client: Client) -> None:
         async def let_rival_create_first(send: Any) -> Any:
             await open_session(client, ttl_s=60).add_items(items("rival"))
             return await send()
@@ -167,8 +155,6 @@ def test_add_succeeds_if_rival_creates_stream_with_other_ttl() -> None:
         await open_session(client).add_items(items("own"))
         assert await open_session(client).get_items() == items("rival", "own")
 
-    run_with_client(main)
-
 
 @pytest.mark.parametrize("ttl_s", [0, 1.5])
 def test_rejects_invalid_ttl(ttl_s: float) -> None:
@@ -176,8 +162,8 @@ def test_rejects_invalid_ttl(ttl_s: float) -> None:
         open_session(Client(), ttl_s=ttl_s)
 
 
-def test_clear_deletes_stream() -> None:
-    async def main(client: Client) -> None:
+async def test_clear_deletes_stream() -> None:
+    async with embedded_client() as client:
         session = open_session(client, ttl_s=60)
         await session.clear_session()
         await session.add_items(items("a"))
@@ -185,16 +171,12 @@ def test_clear_deletes_stream() -> None:
         await session.clear_session()
         assert [stream async for stream in client.list()] == []
 
-    run_with_client(main)
 
-
-def test_any_session_id_gets_its_own_stream() -> None:
-    async def main(client: Client) -> None:
+async def test_any_session_id_gets_its_own_stream() -> None:
+    async with embedded_client() as client:
         ids = ["", ".", "..", "a", "A", "a/", "a/b", "a%2Fb", "a\n", "*", "?#", "ü", "\ud800", "x" * 5000]
         ids.append(open_session(client, "").stream.path.rpartition("/")[2])
         for session_id in ids:
             await open_session(client, session_id).add_items(items(session_id))
         for session_id in ids:
             assert await open_session(client, session_id).get_items() == items(session_id)
-
-    run_with_client(main)

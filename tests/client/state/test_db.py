@@ -20,7 +20,6 @@ from durable_streams_client.state import (
 )
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Page
-from tests.cluster.auth.factories import async_test
 from tests.cluster.grpc_api.harness import grpc_node
 
 
@@ -46,7 +45,6 @@ async def room_stream() -> AsyncIterator[Stream]:
         yield stream
 
 
-@async_test
 async def test_loads_and_follows_changes() -> None:
     async with room_stream() as stream:
         await stream.append(Room.users.insert(ANN))
@@ -66,7 +64,6 @@ async def test_loads_and_follows_changes() -> None:
             assert (dict(db[Room.users]), dict(db[Room.notes])) == ({"ann": ANN}, {})
 
 
-@async_test
 async def test_skips_and_reports_malformed_events() -> None:
     problems: list[Malformed] = []
     async with room_stream() as stream:
@@ -79,7 +76,6 @@ async def test_skips_and_reports_malformed_events() -> None:
             assert list(db[Room.users]) == ["ann"]
 
 
-@async_test
 async def test_optimistic_write_is_visible_and_rolls_back() -> None:
     async with room_stream() as stream, StreamDB(stream, Room) as db:
         await db.write(Room.users.insert(ANN))
@@ -111,7 +107,6 @@ async def test_optimistic_write_is_visible_and_rolls_back() -> None:
         assert row_counts == [1, 2, 3, 2]
 
 
-@async_test
 async def test_resumes_from_checkpoint() -> None:
     async with room_stream() as stream:
         async with StreamDB(stream, Room) as db:
@@ -137,7 +132,6 @@ async def test_resumes_from_checkpoint() -> None:
             StreamDB(stream, Room, checkpoint=invalid)
 
 
-@async_test
 async def test_reloads_recreated_stream() -> None:
     async with room_stream() as stream, StreamDB(stream, Room) as db:
         await db.write(Room.users.insert(ANN))
@@ -147,7 +141,6 @@ async def test_reloads_recreated_stream() -> None:
         assert list(db[Room.users]) == ["bob"]
 
 
-@async_test
 async def test_waits_fail_on_timeout_and_close() -> None:
     async with room_stream() as stream:
         async with StreamDB(stream, Room) as db:
@@ -168,7 +161,6 @@ async def test_waits_fail_on_timeout_and_close() -> None:
             assert list(db[Room.users]) == ["ann"]
 
 
-@async_test
 async def test_preload_can_be_retried_after_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     async with room_stream() as stream:
         for name in "abc":
@@ -191,7 +183,6 @@ async def test_preload_can_be_retried_after_failure(monkeypatch: pytest.MonkeyPa
         await db.aclose()
 
 
-@async_test
 async def test_optimistic_write_rejects_invalid_row() -> None:
     async with room_stream() as stream, StreamDB(stream, Room) as db:
         with pytest.raises(InvalidRowError, match="insert of user x: value is not a JSON object"):
@@ -200,7 +191,6 @@ async def test_optimistic_write_rejects_invalid_row() -> None:
         await db.write(Room.users.insert(ANN))
 
 
-@async_test
 async def test_survives_callback_exception() -> None:
     reported: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))

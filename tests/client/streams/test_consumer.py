@@ -14,7 +14,8 @@ from durable_streams_client import errors as e
 from durable_streams_client._loop_thread import LoopThread, next_or_none
 from durable_streams_client.types import Page
 from tests.client.fake_transport import FakeTransport, make_client
-from tests.support.virtual_time_node import simulate
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def make_page(
@@ -38,23 +39,20 @@ def make_consumer(fake: FakeTransport, offset: str | None = None, **options: obj
 UNAVAILABLE = e.UnavailableError("gone")
 
 
-def test_resumes_after_last_page_on_failure() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        fake.pages = [
-            [make_page(b"1", "-1", "1"), UNAVAILABLE],
-            [UNAVAILABLE],
-            [],
-            [make_page(b"", "1", "1", up_to_date=True), make_page(b"2", "1", "2", up_to_date=True)],
-            [make_page(b"", "2", "2", closed=True)],
-        ]
-        consumer = make_consumer(fake)
-        assert [item.data async for item in consumer] == [b"1", b"2"]
-        assert fake.follow_offsets == ["-1", "1", "1", "1", "2"]
-        assert (consumer.offset, consumer.closed) == ("2", True)
-        assert [item async for item in consumer] == [], "a finished consumer must stay finished"
-
-    simulate(main)
+async def test_resumes_after_last_page_on_failure() -> None:
+    fake = FakeTransport()
+    fake.pages = [
+        [make_page(b"1", "-1", "1"), UNAVAILABLE],
+        [UNAVAILABLE],
+        [],
+        [make_page(b"", "1", "1", up_to_date=True), make_page(b"2", "1", "2", up_to_date=True)],
+        [make_page(b"", "2", "2", closed=True)],
+    ]
+    consumer = make_consumer(fake)
+    assert [item.data async for item in consumer] == [b"1", b"2"]
+    assert fake.follow_offsets == ["-1", "1", "1", "1", "2"]
+    assert (consumer.offset, consumer.closed) == ("2", True)
+    assert [item async for item in consumer] == [], "a finished consumer must stay finished"
 
 
 def test_rejects_since_without_time_zone() -> None:
@@ -62,189 +60,150 @@ def test_rejects_since_without_time_zone() -> None:
         make_consumer(FakeTransport(), since=datetime.fromisoformat("2030-01-01T14:00"))
 
 
-def test_raises_permanent_errors() -> None:
-    async def main() -> None:
-        for error in (e.StreamNotFoundError(""), e.RetentionGoneError("", "7")):
-            fake = FakeTransport()
-            fake.pages = [[make_page(b"1", "-1", "1"), error]]
-            consumer = make_consumer(fake)
-            await anext(consumer)
-            with pytest.raises(type(error)):
-                await anext(consumer)
-
-    simulate(main)
-
-
-def test_honors_retry_after() -> None:
-    async def main() -> None:
+async def test_raises_permanent_errors() -> None:
+    for error in (e.StreamNotFoundError(""), e.RetentionGoneError("", "7")):
         fake = FakeTransport()
-        fake.pages = [[e.OverloadedError("", retry_after_s=7)], [make_page(b"1", "-1", "1")]]
-        started_s = asyncio.get_running_loop().time()
-        assert (await anext(make_consumer(fake))).data == b"1"
-        assert asyncio.get_running_loop().time() - started_s >= 7
-
-    simulate(main)
-
-
-def test_detects_recreated_stream() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        fake.pages = [[make_page(b"1", "-1", "1"), UNAVAILABLE], [make_page(b"2", "1", "2", stream_id="2")]]
+        fake.pages = [[make_page(b"1", "-1", "1"), error]]
         consumer = make_consumer(fake)
         await anext(consumer)
-        with pytest.raises(e.StreamNotFoundError, match="was deleted and recreated"):
+        with pytest.raises(type(error)):
             await anext(consumer)
 
-    simulate(main)
+
+async def test_honors_retry_after() -> None:
+    fake = FakeTransport()
+    fake.pages = [[e.OverloadedError("", retry_after_s=7)], [make_page(b"1", "-1", "1")]]
+    started_s = asyncio.get_running_loop().time()
+    assert (await anext(make_consumer(fake))).data == b"1"
+    assert asyncio.get_running_loop().time() - started_s >= 7
 
 
-def test_fails_after_retry_timeout() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        fake.pages = [[make_page(b"1", "-1", "1"), UNAVAILABLE], *([UNAVAILABLE] for _ in range(100))]
-        consumer = make_client(fake).stream("s").consume(retry_timeout_s=10)
-        started_s = asyncio.get_running_loop().time()
+async def test_detects_recreated_stream() -> None:
+    fake = FakeTransport()
+    fake.pages = [[make_page(b"1", "-1", "1"), UNAVAILABLE], [make_page(b"2", "1", "2", stream_id="2")]]
+    consumer = make_consumer(fake)
+    await anext(consumer)
+    with pytest.raises(e.StreamNotFoundError, match="was deleted and recreated"):
         await anext(consumer)
-        with pytest.raises(e.UnavailableError, match="gone; waited for 10 s"):
-            await anext(consumer)
-        assert 8 <= asyncio.get_running_loop().time() - started_s <= 10
-
-    simulate(main)
 
 
-def test_retry_timeout_starts_at_first_failure() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        fake.pages = [[make_page(b"1", "-1", "1"), 3600.0, UNAVAILABLE], [UNAVAILABLE], [make_page(b"2", "1", "2")]]
-        consumer = make_client(fake).stream("s").consume(retry_timeout_s=10)
-        assert [(await anext(consumer)).data for _ in range(2)] == [b"1", b"2"]
+async def test_fails_after_retry_timeout() -> None:
+    fake = FakeTransport()
+    fake.pages = [[make_page(b"1", "-1", "1"), UNAVAILABLE], *([UNAVAILABLE] for _ in range(100))]
+    consumer = make_client(fake).stream("s").consume(retry_timeout_s=10)
+    started_s = asyncio.get_running_loop().time()
+    await anext(consumer)
+    with pytest.raises(e.UnavailableError, match="gone; waited for 10 s"):
+        await anext(consumer)
+    assert 8 <= asyncio.get_running_loop().time() - started_s <= 10
 
-    simulate(main)
+
+async def test_retry_timeout_starts_at_first_failure() -> None:
+    fake = FakeTransport()
+    fake.pages = [[make_page(b"1", "-1", "1"), 3600.0, UNAVAILABLE], [UNAVAILABLE], [make_page(b"2", "1", "2")]]
+    consumer = make_client(fake).stream("s").consume(retry_timeout_s=10)
+    assert [(await anext(consumer)).data for _ in range(2)] == [b"1", b"2"]
 
 
-def test_close_stops_iteration_in_another_task() -> None:
+async def test_close_stops_iteration_in_another_task() -> None:
     """Regression: this raised RuntimeError, and the other task ran forever."""
+    fake = FakeTransport()
+    fake.pages = [[make_page(b"1", "-1", "1"), 3600.0], [make_page(b"2", "1", "2")]]
+    received = list[bytes]()
 
-    async def main() -> None:
-        fake = FakeTransport()
-        fake.pages = [[make_page(b"1", "-1", "1"), 3600.0], [make_page(b"2", "1", "2")]]
-        received = list[bytes]()
+    async def consume(pages: Consumer) -> None:
+        async for item in pages:
+            received.append(item.data)
 
-        async def consume(pages: Consumer) -> None:
-            async for item in pages:
-                received.append(item.data)
-
-        async with make_consumer(fake) as pages:
-            task = asyncio.create_task(consume(pages))
-            await asyncio.sleep(1)
-        await task
-        assert received == [b"1"]
+    async with make_consumer(fake) as pages:
         task = asyncio.create_task(consume(pages))
         await asyncio.sleep(1)
-        assert received == [b"1", b"2"], "iterating again must reconnect"
-        task.cancel()
-        await pages.aclose()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    simulate(main)
-
-
-def test_close_stops_retries_in_another_task() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        fake.pages = [[UNAVAILABLE] for _ in range(1000)]
-        pages = make_consumer(fake)
-
-        async def consume() -> None:
-            async for _ in pages:
-                pass
-
-        task = asyncio.create_task(consume())
-        await asyncio.sleep(10)
-        await pages.aclose()
+    await task
+    assert received == [b"1"]
+    task = asyncio.create_task(consume(pages))
+    await asyncio.sleep(1)
+    assert received == [b"1", b"2"], "iterating again must reconnect"
+    task.cancel()
+    await pages.aclose()
+    with pytest.raises(asyncio.CancelledError):
         await task
 
-    simulate(main)
+
+async def test_close_stops_retries_in_another_task() -> None:
+    fake = FakeTransport()
+    fake.pages = [[UNAVAILABLE] for _ in range(1000)]
+    pages = make_consumer(fake)
+
+    async def consume() -> None:
+        async for _ in pages:
+            pass
+
+    task = asyncio.create_task(consume())
+    await asyncio.sleep(10)
+    await pages.aclose()
+    await task
 
 
 @pytest.mark.parametrize("iterations", range(6))
-def test_cancellation_loses_no_page(iterations: int) -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        fake.pages = [
-            [1.0, make_page(b"1", "-1", "1"), make_page(b"2", "1", "2")],
-            [make_page(b"1", "-1", "1"), make_page(b"2", "1", "2")],
+async def test_cancellation_loses_no_page(iterations: int) -> None:
+    fake = FakeTransport()
+    fake.pages = [
+        [1.0, make_page(b"1", "-1", "1"), make_page(b"2", "1", "2")],
+        [make_page(b"1", "-1", "1"), make_page(b"2", "1", "2")],
+    ]
+    pages = make_consumer(fake)
+    task = asyncio.create_task(anext(pages))  # type: ignore[arg-type]
+    await asyncio.sleep(1.0)
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    task.cancel()
+    (result,) = await asyncio.gather(task, return_exceptions=True)
+    received = [result.data] if isinstance(result, Page) else []
+    while len(received) < 2:
+        received.append((await anext(pages)).data)
+    assert received == [b"1", b"2"]
+
+
+async def test_reports_lag() -> None:
+    fake = FakeTransport()
+    fake.pages = [[Page((b"1",), "-1", "1", False, False, "text/plain", 7), make_page(b"2", "1", "2", up_to_date=True)]]
+    consumer = make_consumer(fake)
+    await anext(consumer)
+    assert (consumer.lag_bytes, consumer.up_to_date) == (7, False)
+    await anext(consumer)
+    assert (consumer.lag_bytes, consumer.up_to_date) == (0, True)
+    await consumer.aclose()
+
+
+async def test_iter_text_decodes_split_character() -> None:
+    smile = "\N{SLIGHTLY SMILING FACE}".encode()
+    fake = FakeTransport()
+    fake.pages = [[make_page(b"a" + smile[:2], "-1", "1"), make_page(smile[2:], "1", "2", closed=True)]]
+    assert [text async for text in make_consumer(fake).iter_text()] == ["a", smile.decode()]
+
+
+async def test_iter_json_yields_individual_messages() -> None:
+    fake = FakeTransport()
+    json = "application/json; charset=utf-8"
+    fake.pages = [
+        [
+            make_page(b'1,{"a":2}', "-1", "1", content_type=json),
+            make_page(b"3", "1", "2", closed=True, content_type=json),
         ]
-        pages = make_consumer(fake)
-        task = asyncio.create_task(anext(pages))  # type: ignore[arg-type]
-        await asyncio.sleep(1.0)
-        for _ in range(iterations):
-            await asyncio.sleep(0)
-        task.cancel()
-        (result,) = await asyncio.gather(task, return_exceptions=True)
-        received = [result.data] if isinstance(result, Page) else []
-        while len(received) < 2:
-            received.append((await anext(pages)).data)
-        assert received == [b"1", b"2"]
-
-    simulate(main)
+    ]
+    assert [item async for item in make_consumer(fake).iter_json()] == [1, {"a": 2}, 3]
+    fake.pages = [[make_page(b"x", "-1", "1", closed=True)]]
+    with pytest.raises(ValueError, match="cannot decode JSON messages from a text/plain stream"):
+        await anext(make_consumer(fake).iter_json())
 
 
-def test_reports_lag() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        fake.pages = [
-            [Page((b"1",), "-1", "1", False, False, "text/plain", 7), make_page(b"2", "1", "2", up_to_date=True)]
-        ]
-        consumer = make_consumer(fake)
-        await anext(consumer)
-        assert (consumer.lag_bytes, consumer.up_to_date) == (7, False)
-        await anext(consumer)
-        assert (consumer.lag_bytes, consumer.up_to_date) == (0, True)
-        await consumer.aclose()
-
-    simulate(main)
-
-
-def test_iter_text_decodes_split_character() -> None:
-    async def main() -> None:
-        smile = "\N{SLIGHTLY SMILING FACE}".encode()
-        fake = FakeTransport()
-        fake.pages = [[make_page(b"a" + smile[:2], "-1", "1"), make_page(smile[2:], "1", "2", closed=True)]]
-        assert [text async for text in make_consumer(fake).iter_text()] == ["a", smile.decode()]
-
-    simulate(main)
-
-
-def test_iter_json_yields_individual_messages() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        json = "application/json; charset=utf-8"
-        fake.pages = [
-            [
-                make_page(b'1,{"a":2}', "-1", "1", content_type=json),
-                make_page(b"3", "1", "2", closed=True, content_type=json),
-            ]
-        ]
-        assert [item async for item in make_consumer(fake).iter_json()] == [1, {"a": 2}, 3]
-        fake.pages = [[make_page(b"x", "-1", "1", closed=True)]]
-        with pytest.raises(ValueError, match="cannot decode JSON messages from a text/plain stream"):
-            await anext(make_consumer(fake).iter_json())
-
-    simulate(main)
-
-
-def test_stores_sharing_a_file_lose_no_offsets(tmp_path: Path) -> None:
+@pytest.mark.loop("asyncio")
+async def test_stores_sharing_a_file_lose_no_offsets(tmp_path: Path) -> None:
     """Regression: stores shared a temporary file, which lost offsets or left a partial file."""
-
-    async def main() -> None:
-        stores = [FileOffsetStore(tmp_path / "offsets.json") for _ in range(8)]
-        for attempt in range(20):
-            await asyncio.gather(*(store.save(f"{number}", f"{attempt}") for number, store in enumerate(stores)))
-        assert [await store.load(f"{number}") for number, store in enumerate(stores)] == ["19"] * 8
-
-    asyncio.run(main())
+    stores = [FileOffsetStore(tmp_path / "offsets.json") for _ in range(8)]
+    for attempt in range(20):
+        await asyncio.gather(*(store.save(f"{number}", f"{attempt}") for number, store in enumerate(stores)))
+    assert [await store.load(f"{number}") for number, store in enumerate(stores)] == ["19"] * 8
 
 
 def test_resumes_from_committed_offset(tmp_path: Path) -> None:

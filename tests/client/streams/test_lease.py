@@ -200,46 +200,40 @@ class LeaseTransport(FakeTransport):
         return RenewLeaseResult(LEASE.duration_ms)
 
 
-def test_sends_heartbeats_only_while_no_append_is_acknowledged() -> None:
-    async def main() -> None:
-        fake = LeaseTransport()
-        producer = make_client(fake).stream("s").producer(lease=LEASE)
-        for index in range(10):
-            await producer.append("x")
-            await asyncio.sleep(0.5)
-            fake.respond(index, "o")
-        assert fake.heartbeats_s == []
-        await producer.append("delayed")
-        await asyncio.sleep(4)
-        fake.respond(10, StreamClosedError("closed"))
-        await asyncio.sleep(LONG_S)
-        assert fake.heartbeats_s == [6.5, 8.5]
-
-    simulate(main)
+@pytest.mark.loop("virtual")
+async def test_sends_heartbeats_only_while_no_append_is_acknowledged() -> None:
+    fake = LeaseTransport()
+    producer = make_client(fake).stream("s").producer(lease=LEASE)
+    for index in range(10):
+        await producer.append("x")
+        await asyncio.sleep(0.5)
+        fake.respond(index, "o")
+    assert fake.heartbeats_s == []
+    await producer.append("delayed")
+    await asyncio.sleep(4)
+    fake.respond(10, StreamClosedError("closed"))
+    await asyncio.sleep(LONG_S)
+    assert fake.heartbeats_s == [6.5, 8.5]
 
 
-def test_retries_heartbeat_quickly_and_never_reclaims_expired_lease() -> None:
-    async def main() -> None:
-        expired = LeaseExpiredError("expired")
-        fake = LeaseTransport(UnavailableError(""), OutcomeUnknownError(""), OverloadedError("", 60), expired)
-        producer = make_client(fake).stream("s").producer("p", auto_claim=True, lease=LEASE)
-        assert await producer.wait_stopped() is expired
-        with pytest.raises(LeaseExpiredError):
-            await producer.append("x")
-        await asyncio.sleep(LONG_S)
-        assert (fake.heartbeats_s, fake.appends, producer.epoch) == ([2.0, 2.2, 2.5, 2.7], [], 0)
-
-    simulate(main)
+@pytest.mark.loop("virtual")
+async def test_retries_heartbeat_quickly_and_never_reclaims_expired_lease() -> None:
+    expired = LeaseExpiredError("expired")
+    fake = LeaseTransport(UnavailableError(""), OutcomeUnknownError(""), OverloadedError("", 60), expired)
+    producer = make_client(fake).stream("s").producer("p", auto_claim=True, lease=LEASE)
+    assert await producer.wait_stopped() is expired
+    with pytest.raises(LeaseExpiredError):
+        await producer.append("x")
+    await asyncio.sleep(LONG_S)
+    assert (fake.heartbeats_s, fake.appends, producer.epoch) == ([2.0, 2.2, 2.5, 2.7], [], 0)
 
 
-def test_release_carries_unsent_records_and_outlasts_a_racing_heartbeat() -> None:
-    async def main() -> None:
-        fake = LeaseTransport(LeaseNotHeldError("released"))
-        producer = make_client(fake).stream("s").producer(lease=LEASE)
-        await producer.append("last")
-        asyncio.get_running_loop().call_later(3, fake.respond, 0, "o")
-        async with asyncio.timeout(LONG_S):
-            await producer.aclose()
-        assert [(request.body, request.release_lease) for request, _ in fake.appends] == [(b"last", True)]
-
-    simulate(main)
+@pytest.mark.loop("virtual")
+async def test_release_carries_unsent_records_and_outlasts_a_racing_heartbeat() -> None:
+    fake = LeaseTransport(LeaseNotHeldError("released"))
+    producer = make_client(fake).stream("s").producer(lease=LEASE)
+    await producer.append("last")
+    asyncio.get_running_loop().call_later(3, fake.respond, 0, "o")
+    async with asyncio.timeout(LONG_S):
+        await producer.aclose()
+    assert [(request.body, request.release_lease) for request, _ in fake.appends] == [(b"last", True)]

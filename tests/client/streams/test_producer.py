@@ -14,6 +14,8 @@ from durable_streams_client.types import AppendResult
 from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.support.virtual_time_node import simulate
 
+pytestmark = pytest.mark.loop("virtual")
+
 ONE_RECORD_BATCHES = ProducerConfig(batch_records=1, max_in_flight=3)
 
 
@@ -36,74 +38,62 @@ async def append_all(producer: Producer, *records: Any) -> list["asyncio.Future[
     return [await producer.append(record) for record in records]
 
 
-def test_batches_records_while_batch_is_in_flight() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig())
-        await commit_first_batch(fake, producer)
-        first = await append_all(producer, "a")
-        await settle()
-        rest = await append_all(producer, b"b", "c", "d")
-        await settle()
-        assert [request.body for request, _ in fake.appends] == [b"a"]
-        fake.respond(0, "1")
-        await settle()
-        assert [request.body for request, _ in fake.appends] == [b"a", b"bcd"]
-        fake.respond(1, "4")
-        await producer.flush()
-        assert [(await ack).next_offset for ack in first + rest] == ["1", "4", "4", "4"]
-        assert fake.seqs() == [1, 2]
-        assert {request.producer.epoch for request, _ in fake.appends if request.producer} == {0}
-
-    simulate(main)
+async def test_batches_records_while_batch_is_in_flight() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig())
+    await commit_first_batch(fake, producer)
+    first = await append_all(producer, "a")
+    await settle()
+    rest = await append_all(producer, b"b", "c", "d")
+    await settle()
+    assert [request.body for request, _ in fake.appends] == [b"a"]
+    fake.respond(0, "1")
+    await settle()
+    assert [request.body for request, _ in fake.appends] == [b"a", b"bcd"]
+    fake.respond(1, "4")
+    await producer.flush()
+    assert [(await ack).next_offset for ack in first + rest] == ["1", "4", "4", "4"]
+    assert fake.seqs() == [1, 2]
+    assert {request.producer.epoch for request, _ in fake.appends if request.producer} == {0}
 
 
-def test_pipelines_full_and_flushed_batches() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig(batch_records=2))
-        await commit_first_batch(fake, producer)
-        await append_all(producer, *"abcde")
-        await settle()
-        assert [request.body for request, _ in fake.appends] == [b"ab", b"cd"]
-        flushing = asyncio.ensure_future(producer.flush())
-        await settle()
-        assert [request.body for request, _ in fake.appends] == [b"ab", b"cd", b"e"]
-        for index in range(3):
-            fake.respond(index, str(index))
-        await flushing
-
-    simulate(main)
+async def test_pipelines_full_and_flushed_batches() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(batch_records=2))
+    await commit_first_batch(fake, producer)
+    await append_all(producer, *"abcde")
+    await settle()
+    assert [request.body for request, _ in fake.appends] == [b"ab", b"cd"]
+    flushing = asyncio.ensure_future(producer.flush())
+    await settle()
+    assert [request.body for request, _ in fake.appends] == [b"ab", b"cd", b"e"]
+    for index in range(3):
+        fake.respond(index, str(index))
+    await flushing
 
 
-def test_append_batch_is_one_append_after_earlier_records() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig(batch_bytes=4), "application/json")
-        await commit_first_batch(fake, producer)
-        await producer.append(1)
-        ack = await producer.append_batch(b"[2,3,4,5]")
-        assert [request.body for request, _ in fake.appends] == [b"[1]", b"[2,3,4,5]"]
-        assert fake.seqs() == [1, 2]
-        fake.respond(0, "1")
-        fake.respond(1, "5")
-        assert (await ack).next_offset == "5"
-
-    simulate(main)
+async def test_append_batch_is_one_append_after_earlier_records() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(batch_bytes=4), "application/json")
+    await commit_first_batch(fake, producer)
+    await producer.append(1)
+    ack = await producer.append_batch(b"[2,3,4,5]")
+    assert [request.body for request, _ in fake.appends] == [b"[1]", b"[2,3,4,5]"]
+    assert fake.seqs() == [1, 2]
+    fake.respond(0, "1")
+    fake.respond(1, "5")
+    assert (await ack).next_offset == "5"
 
 
-def test_linger_outlasts_batch_in_flight() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig(batch_records=2, linger_s=2))
-        await append_all(producer, *"abc")
-        fake.respond(0, "2")
-        await asyncio.sleep(1.9)
-        assert fake.seqs() == [0]
-        await asyncio.sleep(0.2)
-        assert fake.seqs() == [0, 1]
-
-    simulate(main)
+async def test_linger_outlasts_batch_in_flight() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(batch_records=2, linger_s=2))
+    await append_all(producer, *"abc")
+    fake.respond(0, "2")
+    await asyncio.sleep(1.9)
+    assert fake.seqs() == [0]
+    await asyncio.sleep(0.2)
+    assert fake.seqs() == [0, 1]
 
 
 @pytest.mark.parametrize("epoch", [-1, 2**53])
@@ -113,261 +103,216 @@ def test_rejects_out_of_range_epoch(epoch: int) -> None:
         make_producer(FakeTransport(), epoch=epoch)
 
 
-def test_sends_json_records_as_array() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig(linger_s=1), "application/json")
-        await append_all(producer, {"a": 1}, [1, 2], "text", b'{"raw":true}')
-        flushing = asyncio.ensure_future(producer.flush())
-        await settle()
-        fake.respond(0, "1")
-        await flushing
-        assert fake.appends[0][0].body == b'[{"a":1},[1,2],"text",{"raw":true}]'
-        with pytest.raises(ValueError, match=r"not JSON compliant|Out of range"):
-            await producer.append(float("nan"))
-
-    simulate(main)
+async def test_sends_json_records_as_array() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(linger_s=1), "application/json")
+    await append_all(producer, {"a": 1}, [1, 2], "text", b'{"raw":true}')
+    flushing = asyncio.ensure_future(producer.flush())
+    await settle()
+    fake.respond(0, "1")
+    await flushing
+    assert fake.appends[0][0].body == b'[{"a":1},[1,2],"text",{"raw":true}]'
+    with pytest.raises(ValueError, match=r"not JSON compliant|Out of range"):
+        await producer.append(float("nan"))
 
 
-def test_sends_batch_after_linger() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig(linger_s=2))
-        await append_all(producer, "a")
-        await asyncio.sleep(1.5)
-        await append_all(producer, "b")
-        assert fake.appends == []
-        await asyncio.sleep(0.6)
-        assert [request.body for request, _ in fake.appends] == [b"ab"]
-
-    simulate(main)
+async def test_sends_batch_after_linger() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(linger_s=2))
+    await append_all(producer, "a")
+    await asyncio.sleep(1.5)
+    await append_all(producer, "b")
+    assert fake.appends == []
+    await asyncio.sleep(0.6)
+    assert [request.body for request, _ in fake.appends] == [b"ab"]
 
 
-def test_append_waits_for_buffer_space() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        buffer_bytes = 2 * BUFFERED_RECORD_OVERHEAD_BYTES + 10
-        producer = make_producer(fake, ProducerConfig(batch_records=1, buffered_bytes=buffer_bytes))
-        await commit_first_batch(fake, producer)
-        await append_all(producer, "x" * 6, "x" * 4)
-        third = asyncio.ensure_future(producer.append("y"))
-        await settle()
-        assert not third.done()
-        fake.respond(0, "6")
-        await settle()
-        assert third.done()
-        large = asyncio.ensure_future(producer.append("z" * 1000))
-        await settle()
-        fake.respond(1, "10")
-        fake.respond(2, "11")
-        await settle()
-        assert large.done(), "a record larger than the buffer must be accepted once the buffer is empty"
-
-    simulate(main)
+async def test_append_waits_for_buffer_space() -> None:
+    fake = FakeTransport()
+    buffer_bytes = 2 * BUFFERED_RECORD_OVERHEAD_BYTES + 10
+    producer = make_producer(fake, ProducerConfig(batch_records=1, buffered_bytes=buffer_bytes))
+    await commit_first_batch(fake, producer)
+    await append_all(producer, "x" * 6, "x" * 4)
+    third = asyncio.ensure_future(producer.append("y"))
+    await settle()
+    assert not third.done()
+    fake.respond(0, "6")
+    await settle()
+    assert third.done()
+    large = asyncio.ensure_future(producer.append("z" * 1000))
+    await settle()
+    fake.respond(1, "10")
+    fake.respond(2, "11")
+    await settle()
+    assert large.done(), "a record larger than the buffer must be accepted once the buffer is empty"
 
 
-def test_window_is_one_until_first_commit_then_bounded() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, ONE_RECORD_BATCHES)
-        await append_all(producer, *"abcdefgh")
-        await settle()
-        assert fake.seqs() == [0]
-        fake.respond(0, "1")
-        await settle()
-        assert fake.seqs() == [0, 1, 2, 3]
-        fake.respond(1, "2")
-        await settle()
-        assert fake.seqs() == [0, 1, 2, 3, 4]
-
-    simulate(main)
+async def test_window_is_one_until_first_commit_then_bounded() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ONE_RECORD_BATCHES)
+    await append_all(producer, *"abcdefgh")
+    await settle()
+    assert fake.seqs() == [0]
+    fake.respond(0, "1")
+    await settle()
+    assert fake.seqs() == [0, 1, 2, 3]
+    fake.respond(1, "2")
+    await settle()
+    assert fake.seqs() == [0, 1, 2, 3, 4]
 
 
-def test_resends_later_batches_once_gap_is_filled() -> None:
+async def test_resends_later_batches_once_gap_is_filled() -> None:
     """The transport retries the first batch itself, while the later ones get a sequence gap error."""
-
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake)
-        await commit_first_batch(fake, producer)
-        acks = await append_all(producer, "a", "b", "c")
-        fake.respond(2, e.SequenceGapError("", expected_seq=1, received_seq=3))
-        fake.respond(1, e.SequenceGapError("", expected_seq=1, received_seq=2))
-        await settle()
-        await append_all(producer, "d")
-        await settle()
-        assert fake.seqs() == [1, 2, 3], "no batch may be sent while there is a gap"
-        fake.respond(0, "1")
-        await settle()
-        assert fake.seqs() == [1, 2, 3, 2, 3, 4]
-        for index in (3, 4, 5):
-            fake.respond(index, str(index - 1))
-        await producer.flush()
-        assert [(await ack).next_offset for ack in acks] == ["1", "2", "3"]
-
-    simulate(main)
+    fake = FakeTransport()
+    producer = make_producer(fake)
+    await commit_first_batch(fake, producer)
+    acks = await append_all(producer, "a", "b", "c")
+    fake.respond(2, e.SequenceGapError("", expected_seq=1, received_seq=3))
+    fake.respond(1, e.SequenceGapError("", expected_seq=1, received_seq=2))
+    await settle()
+    await append_all(producer, "d")
+    await settle()
+    assert fake.seqs() == [1, 2, 3], "no batch may be sent while there is a gap"
+    fake.respond(0, "1")
+    await settle()
+    assert fake.seqs() == [1, 2, 3, 2, 3, 4]
+    for index in (3, 4, 5):
+        fake.respond(index, str(index - 1))
+    await producer.flush()
+    assert [(await ack).next_offset for ack in acks] == ["1", "2", "3"]
 
 
-def test_unrecoverable_gap_fails_producer() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake)
-        acks = await append_all(producer, "a", "b")
-        fake.respond(0, "1")
-        await settle()
-        fake.respond(1, e.SequenceGapError("lost", expected_seq=0, received_seq=1))
-        with pytest.raises(e.SequenceGapError):
-            await acks[1]
-        assert (await acks[0]).next_offset == "1"
-        with pytest.raises(e.SequenceGapError):
-            await producer.append("c")
-
-    simulate(main)
+async def test_unrecoverable_gap_fails_producer() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake)
+    acks = await append_all(producer, "a", "b")
+    fake.respond(0, "1")
+    await settle()
+    fake.respond(1, e.SequenceGapError("lost", expected_seq=0, received_seq=1))
+    with pytest.raises(e.SequenceGapError):
+        await acks[1]
+    assert (await acks[0]).next_offset == "1"
+    with pytest.raises(e.SequenceGapError):
+        await producer.append("c")
 
 
 @pytest.mark.parametrize(
     "error", [e.ProducerFencedError("", 7), e.StreamClosedError(""), e.StreamNotFoundError(""), e.UnavailableError("")]
 )
-def test_permanent_error_fails_all_unacknowledged_records(error: e.DurableStreamError) -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(
-            fake, ProducerConfig(max_in_flight=1, buffered_bytes=3 * (BUFFERED_RECORD_OVERHEAD_BYTES + 1))
-        )
-        acks = await append_all(producer, "a")
-        await settle()
-        acks += await append_all(producer, "b", "c")
-        waiting = asyncio.ensure_future(producer.append("d"))
-        await settle()
-        fake.respond(0, error)
-        await settle()
-        assert [ack.exception() for ack in acks] == [error] * 3
-        assert waiting.exception() is error
-        for call in (producer.flush, producer.aclose):
-            with pytest.raises(type(error)):
-                await call()
-        assert len(fake.appends) == 1
-
-    simulate(main)
+async def test_permanent_error_fails_all_unacknowledged_records(error: e.DurableStreamError) -> None:
+    fake = FakeTransport()
+    producer = make_producer(
+        fake, ProducerConfig(max_in_flight=1, buffered_bytes=3 * (BUFFERED_RECORD_OVERHEAD_BYTES + 1))
+    )
+    acks = await append_all(producer, "a")
+    await settle()
+    acks += await append_all(producer, "b", "c")
+    waiting = asyncio.ensure_future(producer.append("d"))
+    await settle()
+    fake.respond(0, error)
+    await settle()
+    assert [ack.exception() for ack in acks] == [error] * 3
+    assert waiting.exception() is error
+    for call in (producer.flush, producer.aclose):
+        with pytest.raises(type(error)):
+            await call()
+    assert len(fake.appends) == 1
 
 
-def test_duplicate_from_another_run_is_not_acknowledged() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake)
-        (ack,) = await append_all(producer, "a")
-        fake.respond(0, AppendResult("9", duplicate=True))
-        with pytest.raises(e.ProducerFencedError, match=r"'me' has already used epoch 0.*auto_claim=True"):
-            await ack
-
-    simulate(main)
+async def test_duplicate_from_another_run_is_not_acknowledged() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake)
+    (ack,) = await append_all(producer, "a")
+    fake.respond(0, AppendResult("9", duplicate=True))
+    with pytest.raises(e.ProducerFencedError, match=r"'me' has already used epoch 0.*auto_claim=True"):
+        await ack
 
 
 @pytest.mark.parametrize(
     ("outcome", "epoch"), [(AppendResult("9", duplicate=True), 1), (e.ProducerFencedError("", epoch=4), 5)]
 )
-def test_auto_claim_finds_unused_epoch(outcome: AppendResult | Exception, epoch: int) -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, auto_claim=True)
-        await append_all(producer, "a", "b")
-        fake.respond(0, outcome)
-        await settle()
-        fake.respond(1, "1")
-        await settle()
-        resent = [(request.producer, request.body) for request, _ in fake.appends[1:]]
-        assert [(batch and (batch.epoch, batch.seq), body) for batch, body in resent] == [
-            ((epoch, 0), b"a"),
-            ((epoch, 1), b"b"),
-        ]
-        fake.respond(2, e.ProducerFencedError("another took over", epoch + 1))
-        with pytest.raises(e.ProducerFencedError, match="another took over"):
-            await producer.flush()
-
-    simulate(main)
+async def test_auto_claim_finds_unused_epoch(outcome: AppendResult | Exception, epoch: int) -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, auto_claim=True)
+    await append_all(producer, "a", "b")
+    fake.respond(0, outcome)
+    await settle()
+    fake.respond(1, "1")
+    await settle()
+    resent = [(request.producer, request.body) for request, _ in fake.appends[1:]]
+    assert [(batch and (batch.epoch, batch.seq), body) for batch, body in resent] == [
+        ((epoch, 0), b"a"),
+        ((epoch, 1), b"b"),
+    ]
+    fake.respond(2, e.ProducerFencedError("another took over", epoch + 1))
+    with pytest.raises(e.ProducerFencedError, match="another took over"):
+        await producer.flush()
 
 
 @pytest.mark.parametrize("outcome", [AppendResult("9", duplicate=True, resent=True), e.OutcomeUnknownError("fenced")])
 @pytest.mark.parametrize("auto_claim", [False, True])
-def test_resent_first_batch_is_ambiguous(outcome: Any, *, auto_claim: bool) -> None:
+async def test_resent_first_batch_is_ambiguous(outcome: Any, *, auto_claim: bool) -> None:
     """Either the batch was committed and its response lost, or it never arrived and another run used the epoch."""
-
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, auto_claim=auto_claim)
-        await append_all(producer, "a")
-        fake.respond(0, outcome)
-        with pytest.raises(e.OutcomeUnknownError):
-            await producer.flush()
-        assert len(fake.appends) == 1
-
-    simulate(main)
+    fake = FakeTransport()
+    producer = make_producer(fake, auto_claim=auto_claim)
+    await append_all(producer, "a")
+    fake.respond(0, outcome)
+    with pytest.raises(e.OutcomeUnknownError):
+        await producer.flush()
+    assert len(fake.appends) == 1
 
 
-def test_rejection_after_ambiguous_attempt_and_gap_is_unknown() -> None:
+async def test_rejection_after_ambiguous_attempt_and_gap_is_unknown() -> None:
     """The delayed first attempt may have been stored once the gap was filled, before the stream was closed."""
-
-    async def main() -> None:
-        fake = FakeTransport()
-        stream = make_client(fake).stream("s", content_type="text/plain")
-        producer = stream.producer(config=ProducerConfig(batch_records=1))
-        *_, last = await append_all(producer, "a", "b", "c")
-        gap = to_unknown_outcome(e.SequenceGapError("gap", 1, 2))
-        outcomes: list[Any] = [AppendResult("1"), gap, AppendResult("2"), e.StreamClosedError("closed")]
-        for index, outcome in zip((0, 2, 1, 3), outcomes, strict=True):
-            fake.respond(index, outcome)
-            await settle()
-        with pytest.raises(e.OutcomeUnknownError):
-            await last
-
-    simulate(main)
-
-
-def test_duplicate_under_generated_id_is_acknowledged() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_client(fake).stream("s", content_type="text/plain").producer()
-        (ack,) = await append_all(producer, "a")
+    fake = FakeTransport()
+    stream = make_client(fake).stream("s", content_type="text/plain")
+    producer = stream.producer(config=ProducerConfig(batch_records=1))
+    *_, last = await append_all(producer, "a", "b", "c")
+    gap = to_unknown_outcome(e.SequenceGapError("gap", 1, 2))
+    outcomes: list[Any] = [AppendResult("1"), gap, AppendResult("2"), e.StreamClosedError("closed")]
+    for index, outcome in zip((0, 2, 1, 3), outcomes, strict=True):
+        fake.respond(index, outcome)
         await settle()
-        fake.respond(0, AppendResult("1", duplicate=True, resent=True))
-        assert (await ack).next_offset == "1"
+    with pytest.raises(e.OutcomeUnknownError):
+        await last
 
-    simulate(main)
+
+async def test_duplicate_under_generated_id_is_acknowledged() -> None:
+    fake = FakeTransport()
+    producer = make_client(fake).stream("s", content_type="text/plain").producer()
+    (ack,) = await append_all(producer, "a")
+    await settle()
+    fake.respond(0, AppendResult("1", duplicate=True, resent=True))
+    assert (await ack).next_offset == "1"
 
 
 @pytest.mark.parametrize("error", [KeyError("x"), AssertionError()])
-def test_unexpected_exception_becomes_unknown_outcome(error: Exception) -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake)
-        await append_all(producer, "a")
-        fake.respond(0, error)
-        with pytest.raises(e.OutcomeUnknownError, match=type(error).__name__):
-            await producer.flush()
-
-    simulate(main)
+async def test_unexpected_exception_becomes_unknown_outcome(error: Exception) -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake)
+    await append_all(producer, "a")
+    fake.respond(0, error)
+    with pytest.raises(e.OutcomeUnknownError, match=type(error).__name__):
+        await producer.flush()
 
 
-def test_closing_client_fails_producer() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        client = make_client(fake)
-        stream = client.stream("s", content_type="text/plain")
-        lingering = stream.producer(config=ProducerConfig(batch_bytes=10, linger_s=1))
-        (ack,) = await append_all(lingering, "12345")
-        claiming = stream.producer("me", config=ONE_RECORD_BATCHES, auto_claim=True)
-        await append_all(claiming, "1", "2")
-        fake.respond(0, e.ProducerFencedError("", 4))
-        await client.aclose()
-        with pytest.raises(e.ClientClosedError):
-            await lingering.append("1234567")
-        with pytest.raises(e.ClientClosedError):
-            await ack
-        await settle()
-        with pytest.raises(e.ClientClosedError):
-            await claiming.flush()
-
-    simulate(main)
+async def test_closing_client_fails_producer() -> None:
+    fake = FakeTransport()
+    client = make_client(fake)
+    stream = client.stream("s", content_type="text/plain")
+    lingering = stream.producer(config=ProducerConfig(batch_bytes=10, linger_s=1))
+    (ack,) = await append_all(lingering, "12345")
+    claiming = stream.producer("me", config=ONE_RECORD_BATCHES, auto_claim=True)
+    await append_all(claiming, "1", "2")
+    fake.respond(0, e.ProducerFencedError("", 4))
+    await client.aclose()
+    with pytest.raises(e.ClientClosedError):
+        await lingering.append("1234567")
+    with pytest.raises(e.ClientClosedError):
+        await ack
+    await settle()
+    with pytest.raises(e.ClientClosedError):
+        await claiming.flush()
 
 
 def test_leaves_no_unretrieved_exceptions() -> None:
@@ -390,51 +335,42 @@ def test_leaves_no_unretrieved_exceptions() -> None:
     assert loop_errors == []
 
 
-def test_exit_flushes_and_rejects_further_records() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        async with make_producer(fake) as producer:
-            (ack,) = await append_all(producer, "a")
-            asyncio.get_running_loop().call_later(1, fake.respond, 0, "1")
-        assert ack.done()
-        with pytest.raises(e.ClientClosedError):
-            await producer.append("b")
-        assert fake.timeouts == [120.0]
-
-    simulate(main)
+async def test_exit_flushes_and_rejects_further_records() -> None:
+    fake = FakeTransport()
+    async with make_producer(fake) as producer:
+        (ack,) = await append_all(producer, "a")
+        asyncio.get_running_loop().call_later(1, fake.respond, 0, "1")
+    assert ack.done()
+    with pytest.raises(e.ClientClosedError):
+        await producer.append("b")
+    assert fake.timeouts == [120.0]
 
 
 @pytest.mark.parametrize(("record", "error"), [(b"", ValueError), ("", ValueError), (1, TypeError), (None, TypeError)])
-def test_rejects_invalid_record(record: Any, error: type[Exception]) -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake)
-        with pytest.raises(error):
-            await producer.append(record)
-        await producer.flush()
-        assert fake.appends == []
-
-    simulate(main)
+async def test_rejects_invalid_record(record: Any, error: type[Exception]) -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake)
+    with pytest.raises(error):
+        await producer.append(record)
+    await producer.flush()
+    assert fake.appends == []
 
 
-def test_exception_in_block_drops_unsent_records() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake, ProducerConfig(linger_s=9))
+async def test_exception_in_block_drops_unsent_records() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(linger_s=9))
 
-        async def body() -> None:
-            async with producer:
-                await append_all(producer, "a")
-                raise KeyError
+    async def body() -> None:
+        async with producer:
+            await append_all(producer, "a")
+            raise KeyError
 
-        with pytest.raises(KeyError):
-            await body()
-        await asyncio.sleep(10)
-        assert fake.appends == []
-        with pytest.raises(e.ClientClosedError):
-            await producer.append("b")
-
-    simulate(main)
+    with pytest.raises(KeyError):
+        await body()
+    await asyncio.sleep(10)
+    assert fake.appends == []
+    with pytest.raises(e.ClientClosedError):
+        await producer.append("b")
 
 
 @pytest.mark.parametrize("invalid", [{"batch_bytes": 0}, {"batch_records": -1}, {"linger_s": -0.1}])
@@ -443,19 +379,16 @@ def test_rejects_invalid_config(invalid: dict[str, Any]) -> None:
         ProducerConfig(**invalid)
 
 
-def test_rejection_leaves_other_in_flight_batches_unknown() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producer = make_producer(fake)
-        await commit_first_batch(fake, producer)
-        rejected, sent = await append_all(producer, "b", "c")
-        await settle()
-        fake.respond(0, e.TooLargeError("too large"))
-        with pytest.raises(e.TooLargeError):
-            await rejected
-        with pytest.raises(e.OutcomeUnknownError, match="in flight when another batch failed: too large"):
-            await sent
-        with pytest.raises(e.TooLargeError):
-            await producer.flush()
-
-    simulate(main)
+async def test_rejection_leaves_other_in_flight_batches_unknown() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake)
+    await commit_first_batch(fake, producer)
+    rejected, sent = await append_all(producer, "b", "c")
+    await settle()
+    fake.respond(0, e.TooLargeError("too large"))
+    with pytest.raises(e.TooLargeError):
+        await rejected
+    with pytest.raises(e.OutcomeUnknownError, match="in flight when another batch failed: too large"):
+        await sent
+    with pytest.raises(e.TooLargeError):
+        await producer.flush()

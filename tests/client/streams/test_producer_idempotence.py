@@ -12,7 +12,8 @@ from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.types import AppendRequest, AppendResult
 from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.client.streams.test_producer import append_all
-from tests.support.virtual_time_node import simulate
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 class ServerModel:
@@ -66,31 +67,28 @@ class ServerModel:
 
 
 @pytest.mark.parametrize("case", range(200))
-def test_stores_records_once_in_order_or_raises(case: int) -> None:
-    async def main() -> None:
-        rng, fake = Random(case), FakeTransport()
-        previous_seq = rng.choice([-1, -1, 0, 3])
-        server = ServerModel(fake, rng, 0, previous_seq)
-        is_new_id = previous_seq < 0 and rng.random() < 0.5
-        stream = make_client(fake).stream("s", content_type="text/plain")
-        config = ProducerConfig(batch_records=1, max_in_flight=rng.choice([1, 2, 4]))
-        producer = stream.producer(None if is_new_id else "me", auto_claim=rng.random() < 0.5, config=config)
-        records = [b"%d;" % index for index in range(12)]
-        acks = await append_all(producer, *records)
-        flushing = asyncio.ensure_future(producer.flush())
-        while not flushing.done():
-            await settle()
-            assert server.step() or flushing.done()
-        error = flushing.exception()
-        assert server.stored == records[: len(server.stored)], "records must be stored once and in order"
-        if error is None:
-            assert server.stored == records
-        else:
-            assert isinstance(error, e.ProducerFencedError | e.OutcomeUnknownError)
-            assert not is_new_id
-            stored = [ack for ack in acks if ack.exception() is None]
-            assert len(stored) <= len(server.stored)
-            if isinstance(error, e.ProducerFencedError):
-                assert server.stored == []
-
-    simulate(main)
+async def test_stores_records_once_in_order_or_raises(case: int) -> None:
+    rng, fake = Random(case), FakeTransport()
+    previous_seq = rng.choice([-1, -1, 0, 3])
+    server = ServerModel(fake, rng, 0, previous_seq)
+    is_new_id = previous_seq < 0 and rng.random() < 0.5
+    stream = make_client(fake).stream("s", content_type="text/plain")
+    config = ProducerConfig(batch_records=1, max_in_flight=rng.choice([1, 2, 4]))
+    producer = stream.producer(None if is_new_id else "me", auto_claim=rng.random() < 0.5, config=config)
+    records = [b"%d;" % index for index in range(12)]
+    acks = await append_all(producer, *records)
+    flushing = asyncio.ensure_future(producer.flush())
+    while not flushing.done():
+        await settle()
+        assert server.step() or flushing.done()
+    error = flushing.exception()
+    assert server.stored == records[: len(server.stored)], "records must be stored once and in order"
+    if error is None:
+        assert server.stored == records
+    else:
+        assert isinstance(error, e.ProducerFencedError | e.OutcomeUnknownError)
+        assert not is_new_id
+        stored = [ack for ack in acks if ack.exception() is None]
+        assert len(stored) <= len(server.stored)
+        if isinstance(error, e.ProducerFencedError):
+            assert server.stored == []

@@ -2,7 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from itertools import chain
 from typing import Any
 from uuid import uuid4
@@ -15,9 +16,7 @@ from durable_streams_client.subscriptions.webhooks import WebhookReceiver, Webho
 from tests.support.fake_webhook import response, running_webhook_server
 from tests.support.server_process import LOOPBACK, Server, running_server
 
-pytestmark = pytest.mark.integration
-
-Script = Callable[[Client, str], Awaitable[None]]
+pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
 
 @pytest.fixture(scope="module")
@@ -26,12 +25,10 @@ def server() -> Iterator[Server]:
         yield node
 
 
-def run_script(target: str, script: Script) -> None:
-    async def main() -> None:
-        async with asyncio.timeout(60), Client(target) as client:
-            await script(client, f"s{uuid4().hex}")
-
-    asyncio.run(main())
+@asynccontextmanager
+async def client_and_name(target: str) -> AsyncIterator[tuple[Client, str]]:
+    async with Client(target) as client:
+        yield client, f"s{uuid4().hex}"
 
 
 async def write(client: Client, path: str, *messages: Any) -> None:
@@ -52,8 +49,8 @@ async def collect_work(client: Client, name: str, count: int) -> list[WorkItem]:
     return items
 
 
-def test_create_read_link_and_delete(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_create_read_link_and_delete(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         subscription = client.subscription(name)
         options: Any = {"pattern": f"{name}/*", "streams": [f"{name}-b"], "lease_s": 5, "description": "free text"}
         info = await subscription.create(**options)
@@ -76,11 +73,9 @@ def test_create_read_link_and_delete(target: str) -> None:
         with pytest.raises(e.BadRequestError):
             await subscription.create("a*b")
 
-    run_script(target, script)
 
-
-def test_claim_is_exclusive_until_done(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_claim_is_exclusive_until_done(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         subscription = client.subscription(name)
         await subscription.create(f"{name}/*")
         await write(client, f"{name}/a", 1, 2)
@@ -95,11 +90,9 @@ def test_claim_is_exclusive_until_done(target: str) -> None:
         with pytest.raises(e.WorkLostError):
             await claim.release()
 
-    run_script(target, script)
 
-
-def test_worker_processes_existing_and_new_data(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_worker_processes_existing_and_new_data(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*")
         await write(client, f"{name}/a", 1, 2)
         working = asyncio.create_task(collect_work(client, name, 3))
@@ -110,11 +103,9 @@ def test_worker_processes_existing_and_new_data(target: str) -> None:
         assert sorted(message for work in items for message in work.json()) == [1, 2, 3, 4]
         assert {work.path for work in items} == {f"{name}/a", f"{name}/b"}
 
-    run_script(target, script)
 
-
-def test_exception_releases_unprocessed_work(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_exception_releases_unprocessed_work(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         subscription = client.subscription(name)
         await subscription.create(f"{name}/*")
         await write(client, f"{name}/a", 1)
@@ -133,11 +124,9 @@ def test_exception_releases_unprocessed_work(target: str) -> None:
         (rest,) = await collect_work(client, name, 1)
         assert {*done, rest.path} == {f"{name}/a", f"{name}/b"}
 
-    run_script(target, script)
 
-
-def test_workers_share_subscriptions_of_wake_stream(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_workers_share_subscriptions_of_wake_stream(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         wakes = f"{name}-wakes"
         for number in range(6):
             await client.subscription(f"{name}-{number}").create(f"{name}/{number}", wake_stream=wakes)
@@ -157,11 +146,9 @@ def test_workers_share_subscriptions_of_wake_stream(target: str) -> None:
         assert all(items), "every worker must receive work"
         assert sorted(chain(*items)) == list(range(6))
 
-    run_script(target, script)
 
-
-def test_run_processes_streams_concurrently(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_run_processes_streams_concurrently(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*")
         for number in range(4):
             await write(client, f"{name}/{number}", number, number + 10)
@@ -191,11 +178,9 @@ def test_run_processes_streams_concurrently(target: str) -> None:
             "the failed item must be released"
         )
 
-    run_script(target, script)
 
-
-def test_failed_item_is_redelivered_to_same_worker(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_failed_item_is_redelivered_to_same_worker(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*")
         await write(client, f"{name}/a", 1, 2, 3)
         done, failed = list[int](), list[int]()
@@ -214,13 +199,10 @@ def test_failed_item_is_redelivered_to_same_worker(target: str) -> None:
             await try_all(worker)
         assert done == failed == [1, 2, 3]
 
-    run_script(target, script)
 
-
-def test_worker_progresses_despite_lease_expiry(target: str) -> None:
+async def test_worker_progresses_despite_lease_expiry(target: str) -> None:
     """Regression: the lease expired during each item, and the worker restarted from the same item forever."""
-
-    async def script(client: Client, name: str) -> None:
+    async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*", lease_s=1)
         await write(client, f"{name}/a", 1, 2, 3)
         done = list[int]()
@@ -230,11 +212,9 @@ def test_worker_progresses_despite_lease_expiry(target: str) -> None:
                 done += work.json()
         assert done == [1, 2, 3]
 
-    run_script(target, script)
 
-
-def test_lost_lease_yields_no_more_items(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_lost_lease_yields_no_more_items(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         subscription, generations = client.subscription(name), list[int]()
         await subscription.create(f"{name}/*", lease_s=1)
         for number in range(2):
@@ -249,11 +229,9 @@ def test_lost_lease_yields_no_more_items(target: str) -> None:
                     await worker._lease.lost.wait()
         assert generations[0] < bob.generation < generations[1]
 
-    run_script(target, script)
 
-
-def test_shared_worker_survives_deleted_subscription(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_shared_worker_survives_deleted_subscription(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         wakes = f"{name}-wakes"
         for number in range(2):
             await client.subscription(f"{name}-{number}").create(f"{name}/{number}", wake_stream=wakes)
@@ -266,11 +244,9 @@ def test_shared_worker_survives_deleted_subscription(target: str) -> None:
                 done += work.json()
         assert sorted(done) == [0, 1]
 
-    run_script(target, script)
 
-
-def test_worker_survives_recreated_wake_stream(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_worker_survives_recreated_wake_stream(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*")
         async with client.subscription(name).worker() as worker:
             next_item = asyncio.ensure_future(anext(worker))
@@ -286,11 +262,9 @@ def test_worker_survives_recreated_wake_stream(target: str) -> None:
             with pytest.raises(e.StreamClosedError, match=r"wake stream .* is closed"):
                 await anext(worker)
 
-    run_script(target, script)
 
-
-def test_lost_lease_cancels_handlers(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_lost_lease_cancels_handlers(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*", lease_s=1)
         await write(client, f"{name}/a", 1)
         ended, called, rivals = list[int](), list[int](), list[asyncio.Task[Claim]]()
@@ -321,13 +295,12 @@ def test_lost_lease_cancels_handlers(target: str) -> None:
             with pytest.raises(e.UnavailableError, match="raised by the handler"):
                 await worker.run(fail)
 
-    run_script(target, script)
 
-
-def test_partitioned_worker_cancels_handlers_at_lease_expiry(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_partitioned_worker_cancels_handlers_at_lease_expiry(
+    target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Regression: a partitioned worker never learned that its lease had expired, and ran alongside its successor."""
-
-    async def script(client: Client, name: str) -> None:
+    async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*", lease_s=1)
         await write(client, f"{name}/a", 1)
         ended = asyncio.Event()
@@ -353,11 +326,9 @@ def test_partitioned_worker_cancels_handlers_at_lease_expiry(target: str, monkey
         await asyncio.wait({working})
         monkeypatch.undo()
 
-    run_script(target, script)
 
-
-def test_rejects_dot_segments_and_unentered_worker(target: str) -> None:
-    async def script(client: Client, name: str) -> None:
+async def test_rejects_dot_segments_and_unentered_worker(target: str) -> None:
+    async with client_and_name(target) as (client, name):
         subscription = client.subscription(name)
         await subscription.create(f"{name}/*")
         for path in ("..", "../../x", "."):
@@ -369,57 +340,52 @@ def test_rejects_dot_segments_and_unentered_worker(target: str) -> None:
         with pytest.raises(RuntimeError, match="async with"):
             await anext(subscription.worker())
 
-    run_script(target, script)
 
+async def test_verifies_webhook_and_acknowledges_later(target: str, server: Server) -> None:
+    async with client_and_name(target) as (client, name), running_webhook_server() as endpoint:
+        subscription = client.subscription(name)
+        info = await subscription.create(f"{name}/*", webhook=endpoint.url)
+        assert info.jwks_url == f"{server.url}/v1/stream/__ds/jwks.json"
+        receiver = WebhookReceiver(client, name)
 
-def test_verifies_webhook_and_acknowledges_later(target: str, server: Server) -> None:
-    async def script(client: Client, name: str) -> None:
-        async with running_webhook_server() as endpoint:
-            subscription = client.subscription(name)
-            info = await subscription.create(f"{name}/*", webhook=endpoint.url)
-            assert info.jwks_url == f"{server.url}/v1/stream/__ds/jwks.json"
-            receiver = WebhookReceiver(client, name)
+        async def accept(_: Any) -> bytes:
+            return response(202, b"")
 
-            async def accept(_: Any) -> bytes:
-                return response(202, b"")
-
-            endpoint.responder = accept
-            await write(client, f"{name}/a", 1)
-            request = await endpoint.wait_for_delivery(1)
-            wake = await receiver.verify(request.headers, request.body)
-            assert (
-                await WebhookReceiver(info.jwks_url, ["x", name]).verify(request.headers, request.body)
-            ).wake_id == wake.wake_id
-            assert (wake.subscription, wake.streams, wake.generation) == (name, (f"{name}/a",), 1)
-            claim = wake.claim(client)
-            assert not await claim.ack({item.path: item.tail for item in claim.streams}, done=True)
-            assert (await subscription.read()).streams[0].offset == claim.streams[0].tail
-            with pytest.raises(ValueError, match="it is a webhook subscription"):
-                async with subscription.worker() as worker:
-                    await anext(worker)
-            for headers, body in (
-                (request.headers, request.body + b" "),
-                ({}, request.body),
-                (
-                    {"webhook-signature": request.headers["webhook-signature"].replace("t=", "t=" + "1" * 400)},
-                    request.body,
-                ),
-                ({"webhook-signature": "t=1,kid,ed25519=%,,=="}, request.body),
-                ({"webhook-signature": request.headers["webhook-signature"].replace("t=1", "t=2")}, request.body),
-                ({"webhook-signature": request.headers["webhook-signature"].replace("kid=ds_", "kid=x")}, request.body),
-            ):
-                with pytest.raises(WebhookVerificationError):
-                    await receiver.verify(headers, body)
-            with pytest.raises(WebhookVerificationError, match="unexpected subscription"):
-                await WebhookReceiver(client, "other").verify(request.headers, request.body)
-            with pytest.raises(e.DurableStreamError, match="not a JWK set"):
-                await WebhookReceiver(f"{server.url}/v1/stream", name).verify(request.headers, request.body)
-            skewed = WebhookReceiver(client, name, now_s=lambda: 5e9)
-            with pytest.raises(WebhookVerificationError, match="clocks"):
-                await skewed.verify(request.headers, request.body)
-            await subscription.delete()
-
-    run_script(target, script)
+        endpoint.responder = accept
+        await write(client, f"{name}/a", 1)
+        request = await endpoint.wait_for_delivery(1)
+        wake = await receiver.verify(request.headers, request.body)
+        assert (
+            await WebhookReceiver(info.jwks_url, ["x", name]).verify(request.headers, request.body)
+        ).wake_id == wake.wake_id
+        assert (wake.subscription, wake.streams, wake.generation) == (name, (f"{name}/a",), 1)
+        claim = wake.claim(client)
+        assert not await claim.ack({item.path: item.tail for item in claim.streams}, done=True)
+        assert (await subscription.read()).streams[0].offset == claim.streams[0].tail
+        with pytest.raises(ValueError, match="it is a webhook subscription"):
+            async with subscription.worker() as worker:
+                await anext(worker)
+        for headers, body in (
+            (request.headers, request.body + b" "),
+            ({}, request.body),
+            (
+                {"webhook-signature": request.headers["webhook-signature"].replace("t=", "t=" + "1" * 400)},
+                request.body,
+            ),
+            ({"webhook-signature": "t=1,kid,ed25519=%,,=="}, request.body),
+            ({"webhook-signature": request.headers["webhook-signature"].replace("t=1", "t=2")}, request.body),
+            ({"webhook-signature": request.headers["webhook-signature"].replace("kid=ds_", "kid=x")}, request.body),
+        ):
+            with pytest.raises(WebhookVerificationError):
+                await receiver.verify(headers, body)
+        with pytest.raises(WebhookVerificationError, match="unexpected subscription"):
+            await WebhookReceiver(client, "other").verify(request.headers, request.body)
+        with pytest.raises(e.DurableStreamError, match="not a JWK set"):
+            await WebhookReceiver(f"{server.url}/v1/stream", name).verify(request.headers, request.body)
+        skewed = WebhookReceiver(client, name, now_s=lambda: 5e9)
+        with pytest.raises(WebhookVerificationError, match="clocks"):
+            await skewed.verify(request.headers, request.body)
+        await subscription.delete()
 
 
 def test_blocking_subscription_api(server: Server) -> None:

@@ -11,6 +11,8 @@ from durable_streams_client.types import LeaseGrant, LeaseRef, Page, PendingStre
 from tests.client.fake_transport import make_client
 from tests.support.virtual_time_node import simulate
 
+pytestmark = pytest.mark.loop("virtual")
+
 
 class TrimmedStream:
     """A transport whose only stream retains the data from offset 5."""
@@ -46,14 +48,11 @@ class PartialOutage:
         raise UnavailableError(f"shard {self.shard_of(path)} is unavailable")
 
 
-def test_leaves_streams_of_unavailable_shard_to_later_claim() -> None:
-    async def main() -> None:
-        session = make_client(PartialOutage()).session
-        streams = tuple(PendingStream(path, False, "1", "9") for path in ("down/1", "up", "down/2"))
-        grant = LeaseGrant(LeaseRef("sub", "wake", 1, "token"), streams, 300.0)
-        lease = ActiveLease(session, Claim(session, grant), {}, 0)
-        assert await lease.read("down/1") is None
-        lease.stop_heartbeats()
-        assert list(lease.remaining) == ["up"]
-
-    simulate(main)
+async def test_leaves_streams_of_unavailable_shard_to_later_claim() -> None:
+    session = make_client(PartialOutage()).session
+    streams = tuple(PendingStream(path, False, "1", "9") for path in ("down/1", "up", "down/2"))
+    grant = LeaseGrant(LeaseRef("sub", "wake", 1, "token"), streams, 300.0)
+    lease = ActiveLease(session, Claim(session, grant), {}, 0)
+    assert await lease.read("down/1") is None
+    lease.stop_heartbeats()
+    assert list(lease.remaining) == ["up"]

@@ -10,6 +10,8 @@ from durable_streams_client.transport.send_window import MAX_HOLD_S, WINDOW_BATC
 from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.support.virtual_time_node import simulate
 
+pytestmark = pytest.mark.loop("virtual")
+
 
 async def fill_window(fake: FakeTransport, waiting: int) -> list[Producer]:
     """Append one record with each of enough producers to fill the window and leave ``waiting`` of them in the queue."""
@@ -28,62 +30,50 @@ def sent_after_window(fake: FakeTransport) -> list[tuple[int, bytes]]:
     return [(int(request.path), request.body) for request, _ in fake.appends[WINDOW_BATCHES:]]
 
 
-def test_waiting_producers_take_turns_and_keep_collecting_records() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producers = await fill_window(fake, waiting=1)
-        await producers[0].append("b")
-        await producers[-1].append("b")
-        fake.respond(0, "1")
-        await settle()
-        assert sent_after_window(fake) == [(WINDOW_BATCHES, b"ab")]
-        fake.respond(1, "1")
-        await settle()
-        assert sent_after_window(fake) == [(WINDOW_BATCHES, b"ab"), (0, b"b")]
-
-    simulate(main)
+async def test_waiting_producers_take_turns_and_keep_collecting_records() -> None:
+    fake = FakeTransport()
+    producers = await fill_window(fake, waiting=1)
+    await producers[0].append("b")
+    await producers[-1].append("b")
+    fake.respond(0, "1")
+    await settle()
+    assert sent_after_window(fake) == [(WINDOW_BATCHES, b"ab")]
+    fake.respond(1, "1")
+    await settle()
+    assert sent_after_window(fake) == [(WINDOW_BATCHES, b"ab"), (0, b"b")]
 
 
-def test_full_window_does_not_delay_other_shards(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        monkeypatch.setattr(fake, "shard_of", lambda path: int(path == "elsewhere"))
-        client = make_client(fake)
-        for path in (*map(str, range(WINDOW_BATCHES + 1)), "elsewhere"):
-            await client.stream(path, content_type="text/plain").producer().append("a")
-        await settle()
-        assert len(fake.appends) == WINDOW_BATCHES + 1
-        assert "elsewhere" in {request.path for request, _ in fake.appends}
-
-    simulate(main)
+async def test_full_window_does_not_delay_other_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    fake = FakeTransport()
+    monkeypatch.setattr(fake, "shard_of", lambda path: int(path == "elsewhere"))
+    client = make_client(fake)
+    for path in (*map(str, range(WINDOW_BATCHES + 1)), "elsewhere"):
+        await client.stream(path, content_type="text/plain").producer().append("a")
+    await settle()
+    assert len(fake.appends) == WINDOW_BATCHES + 1
+    assert "elsewhere" in {request.path for request, _ in fake.appends}
 
 
-def test_stalled_batches_lose_their_slots() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        await fill_window(fake, waiting=WINDOW_BATCHES + 1)
-        await asyncio.sleep(1.5 * MAX_HOLD_S)
-        assert len(fake.appends) == 2 * WINDOW_BATCHES
-        await asyncio.sleep(MAX_HOLD_S)
-        assert len(fake.appends) == 2 * WINDOW_BATCHES + 1
-
-    simulate(main)
+async def test_stalled_batches_lose_their_slots() -> None:
+    fake = FakeTransport()
+    await fill_window(fake, waiting=WINDOW_BATCHES + 1)
+    await asyncio.sleep(1.5 * MAX_HOLD_S)
+    assert len(fake.appends) == 2 * WINDOW_BATCHES
+    await asyncio.sleep(MAX_HOLD_S)
+    assert len(fake.appends) == 2 * WINDOW_BATCHES + 1
 
 
-def test_flush_bypasses_window_and_gives_up_its_turn() -> None:
-    async def main() -> None:
-        fake = FakeTransport()
-        producers = await fill_window(fake, waiting=2)
-        flushing = asyncio.ensure_future(producers[-2].flush())
-        await settle()
-        assert sent_after_window(fake) == [(WINDOW_BATCHES, b"a")]
-        fake.respond(0, "1")
-        fake.respond(WINDOW_BATCHES, "1")
-        await flushing
-        await settle()
-        assert sent_after_window(fake) == [(WINDOW_BATCHES, b"a"), (WINDOW_BATCHES + 1, b"a")]
-
-    simulate(main)
+async def test_flush_bypasses_window_and_gives_up_its_turn() -> None:
+    fake = FakeTransport()
+    producers = await fill_window(fake, waiting=2)
+    flushing = asyncio.ensure_future(producers[-2].flush())
+    await settle()
+    assert sent_after_window(fake) == [(WINDOW_BATCHES, b"a")]
+    fake.respond(0, "1")
+    fake.respond(WINDOW_BATCHES, "1")
+    await flushing
+    await settle()
+    assert sent_after_window(fake) == [(WINDOW_BATCHES, b"a"), (WINDOW_BATCHES + 1, b"a")]
 
 
 def test_producer_on_another_event_loop_fails_instead_of_waiting() -> None:

@@ -1,6 +1,5 @@
 """The timeout that each SDK call passes to the transport."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 
@@ -56,12 +55,9 @@ CALLS: dict[str, Call] = {
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_only_none_selects_the_default_timeout(name: str) -> None:
-    async def main() -> None:
-        client = make_client(Interceptor())
-        for timeout_s, expected in ((None, 30), (0, 0), (1.5, 1.5)):
-            with pytest.raises(Called) as called:
-                await CALLS[name](client, timeout_s)
-            assert called.value.args == (expected,)
-
-    asyncio.run(main())
+async def test_only_none_selects_the_default_timeout(name: str) -> None:
+    client = make_client(Interceptor())
+    for timeout_s, expected in ((None, 30), (0, 0), (1.5, 1.5)):
+        with pytest.raises(Called) as called:
+            await CALLS[name](client, timeout_s)
+        assert called.value.args == (expected,)

@@ -7,11 +7,9 @@ import pytest
 
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.transport.tls import Tls
-from tests.cluster.auth.factories import async_test
 from tests.support.certificates import CertificateAuthority
 
 
-@async_test
 async def test_new_calls_use_reloaded_certificates(tmp_path: Path) -> None:
     """Regression: a gateway kept its initial CA, and rejected nodes that restarted after a CA rotation."""
     authority = CertificateAuthority(tmp_path)

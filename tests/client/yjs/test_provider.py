@@ -15,7 +15,6 @@ from durable_streams_client.errors import ClientClosedError, OutcomeUnknownError
 from durable_streams_client.transport.http.transport import HttpTransport
 from durable_streams_client.yjs import YjsDocument, YjsProvider
 from durable_streams_client.yjs import provider as module
-from tests.cluster.auth.factories import async_test
 from tests.support import server_process
 from tests.support.server_process import Server, running, running_server
 
@@ -60,49 +59,41 @@ async def wait_until(condition: Callable[[], bool]) -> None:
     await asyncio.to_thread(server_process.wait_until, condition, "the condition never became true")
 
 
-def test_providers_converge(url: str) -> None:
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        first, second = Participant(url, name), Participant(url, name)
-        first.text += "before "  # The provider is not open yet.
-        async with first.provider:
-            first.text += "at once "
-            async with second.provider:
-                await first.provider.wait_synced()
-                await second.provider.wait_synced()
-                assert str(second.text) == "before at once "
-                for number in range(20):
-                    (first, second)[number % 2].text += f"{number} "
-                    await (first, second)[number % 2].provider.wait_synced()
-                    await (second, first)[number % 2].provider.wait_synced()
-                    assert str(first.text) == str(second.text)
-            first.text += "last"
-        assert await read_stored_text(url, name) == str(first.text)
-        assert str(first.text).endswith("19 last")
-
-    main()
+async def test_providers_converge(url: str) -> None:
+    name = next(_names)
+    first, second = Participant(url, name), Participant(url, name)
+    first.text += "before "  # The provider is not open yet.
+    async with first.provider:
+        first.text += "at once "
+        async with second.provider:
+            await first.provider.wait_synced()
+            await second.provider.wait_synced()
+            assert str(second.text) == "before at once "
+            for number in range(20):
+                (first, second)[number % 2].text += f"{number} "
+                await (first, second)[number % 2].provider.wait_synced()
+                await (second, first)[number % 2].provider.wait_synced()
+                assert str(first.text) == str(second.text)
+        first.text += "last"
+    assert await read_stored_text(url, name) == str(first.text)
+    assert str(first.text).endswith("19 last")
 
 
-def test_document_read_and_edit(url: str) -> None:
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        async with YjsDocument(url, name) as document:
-            with pytest.raises(StreamNotFoundError):
-                await document.read()
-            await document.create()
-            await document.create()
-            async with document.edit() as doc, document.edit() as concurrent:
-                get_text(doc).insert(0, "one ")
-                get_text(concurrent).insert(0, "two ")
-            with contextlib.suppress(KeyError):
-                async with document.edit() as doc:
-                    get_text(doc).insert(0, "never")
-                    raise KeyError
-            assert sorted(str(get_text(await document.read())).split()) == ["one", "two"]
-
-    main()
+async def test_document_read_and_edit(url: str) -> None:
+    name = next(_names)
+    async with YjsDocument(url, name) as document:
+        with pytest.raises(StreamNotFoundError):
+            await document.read()
+        await document.create()
+        await document.create()
+        async with document.edit() as doc, document.edit() as concurrent:
+            get_text(doc).insert(0, "one ")
+            get_text(concurrent).insert(0, "two ")
+        with contextlib.suppress(KeyError):
+            async with document.edit() as doc:
+                get_text(doc).insert(0, "never")
+                raise KeyError
+        assert sorted(str(get_text(await document.read())).split()) == ["one", "two"]
 
 
 def lose_next_response(monkeypatch: pytest.MonkeyPatch, method: str, *concurrent_methods: str) -> None:
@@ -123,186 +114,150 @@ def lose_next_response(monkeypatch: pytest.MonkeyPatch, method: str, *concurrent
 
 
 @pytest.mark.parametrize("is_recreated", [False, True], ids=["unchanged", "recreated"])
-def test_edit_is_resent_only_to_its_document(url: str, monkeypatch: pytest.MonkeyPatch, is_recreated: bool) -> None:
-    @async_test
-    async def main() -> None:
-        async with YjsDocument(url, next(_names)) as document:
-            await document.create()
-            lose_next_response(monkeypatch, "POST", *(("DELETE", "PUT") if is_recreated else ()))
-            with pytest.raises(OutcomeUnknownError) if is_recreated else contextlib.nullcontext():
-                async with document.edit() as doc:
-                    get_text(doc).insert(0, "old")
-            assert str(get_text(await document.read())) == ("" if is_recreated else "old")
-
-    main()
+async def test_edit_is_resent_only_to_its_document(
+    url: str, monkeypatch: pytest.MonkeyPatch, is_recreated: bool
+) -> None:
+    async with YjsDocument(url, next(_names)) as document:
+        await document.create()
+        lose_next_response(monkeypatch, "POST", *(("DELETE", "PUT") if is_recreated else ()))
+        with pytest.raises(OutcomeUnknownError) if is_recreated else contextlib.nullcontext():
+            async with document.edit() as doc:
+                get_text(doc).insert(0, "old")
+        assert str(get_text(await document.read())) == ("" if is_recreated else "old")
 
 
-def test_provider_does_not_resend_to_recreated_document(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_provider_does_not_resend_to_recreated_document(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # The receive loop could notice the deletion first and stop the provider.
     monkeypatch.setattr(YjsProvider, "_receive_loop", lambda _: asyncio.Event().wait())
-
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        participant = Participant(url, name)
-        lose_next_response(monkeypatch, "POST", "DELETE", "PUT")
-        with pytest.raises(OutcomeUnknownError):
-            async with participant.provider:
-                participant.text += "old"
-        assert await read_stored_text(url, name) == ""
-
-    main()
-
-
-def test_create_is_not_resent_after_deletion(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    @async_test
-    async def main() -> None:
-        async with YjsDocument(url, next(_names)) as document:
-            lose_next_response(monkeypatch, "PUT", "DELETE")
-            with pytest.raises(OutcomeUnknownError):
-                await document.create()
-            with pytest.raises(StreamNotFoundError):
-                await document.read()
-
-    main()
-
-
-def test_undo_ignores_remote_changes(url: str) -> None:
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        first, second = Participant(url, name), Participant(url, name)
-        undo = UndoManager(scopes=[first.text])
-        async with first.provider, second.provider:
-            first.text += "mine"
-            await first.provider.wait_synced()
-            await second.provider.wait_synced()
-            second.text.insert(0, "theirs ")
-            await second.provider.wait_synced()
-            await first.provider.wait_synced()
-            while undo.undo():
-                pass
-            assert str(first.text) == "theirs "
-
-    main()
-
-
-def test_splits_large_changes_into_batches(url: str) -> None:
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        participant = Participant(url, name)
+    name = next(_names)
+    participant = Participant(url, name)
+    lose_next_response(monkeypatch, "POST", "DELETE", "PUT")
+    with pytest.raises(OutcomeUnknownError):
         async with participant.provider:
-            await participant.provider.wait_synced()
-            for _ in range(20):
-                participant.text += "x" * 900_000
-            await participant.provider.wait_synced()
-        assert len(await read_stored_text(url, name)) == 18_000_000
-
-    main()
+            participant.text += "old"
+    assert await read_stored_text(url, name) == ""
 
 
-def test_reports_permanent_failure(url: str, caplog: pytest.LogCaptureFixture) -> None:
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        participant = Participant(url, name)
-        async with participant.provider as provider:
+async def test_create_is_not_resent_after_deletion(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with YjsDocument(url, next(_names)) as document:
+        lose_next_response(monkeypatch, "PUT", "DELETE")
+        with pytest.raises(OutcomeUnknownError):
+            await document.create()
+        with pytest.raises(StreamNotFoundError):
+            await document.read()
+
+
+async def test_undo_ignores_remote_changes(url: str) -> None:
+    name = next(_names)
+    first, second = Participant(url, name), Participant(url, name)
+    undo = UndoManager(scopes=[first.text])
+    async with first.provider, second.provider:
+        first.text += "mine"
+        await first.provider.wait_synced()
+        await second.provider.wait_synced()
+        second.text.insert(0, "theirs ")
+        await second.provider.wait_synced()
+        await first.provider.wait_synced()
+        while undo.undo():
+            pass
+        assert str(first.text) == "theirs "
+
+
+async def test_splits_large_changes_into_batches(url: str) -> None:
+    name = next(_names)
+    participant = Participant(url, name)
+    async with participant.provider:
+        await participant.provider.wait_synced()
+        for _ in range(20):
+            participant.text += "x" * 900_000
+        await participant.provider.wait_synced()
+    assert len(await read_stored_text(url, name)) == 18_000_000
+
+
+async def test_reports_permanent_failure(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    name = next(_names)
+    participant = Participant(url, name)
+    async with participant.provider as provider:
+        await provider.wait_synced()
+        await asyncio.to_thread(httpx.delete, f"{url}/docs/{name}")
+        with pytest.raises(StreamNotFoundError):
+            await provider.wait_closed()
+        with pytest.raises(StreamNotFoundError):
             await provider.wait_synced()
-            await asyncio.to_thread(httpx.delete, f"{url}/docs/{name}")
-            with pytest.raises(StreamNotFoundError):
-                await provider.wait_closed()
-            with pytest.raises(StreamNotFoundError):
-                await provider.wait_synced()
-        with pytest.raises(ClientClosedError):
-            provider.open()
-        (record,) = (record for record in caplog.records if record.message == "Yjs provider failed")
-        assert vars(record)["fields"] == {"document": name}
-        assert StreamNotFoundError.__name__ in caplog.text
-        bad = Participant(url, "no.name")
-        with pytest.raises(Exception, match="must consist of"):
-            async with bad.provider:
-                bad.text += "lost"
-        with pytest.raises(ValueError, match="invalid Yjs base URL"):
-            YjsProvider(Doc(), "127.0.0.1:4437", "x")
-
-    main()
+    with pytest.raises(ClientClosedError):
+        provider.open()
+    (record,) = (record for record in caplog.records if record.message == "Yjs provider failed")
+    assert vars(record)["fields"] == {"document": name}
+    assert StreamNotFoundError.__name__ in caplog.text
+    bad = Participant(url, "no.name")
+    with pytest.raises(Exception, match="must consist of"):
+        async with bad.provider:
+            bad.text += "lost"
+    with pytest.raises(ValueError, match="invalid Yjs base URL"):
+        YjsProvider(Doc(), "127.0.0.1:4437", "x")
 
 
-def test_uses_existing_document_without_create_permission(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        await asyncio.to_thread(httpx.put, f"{url}/docs/{name}")
+async def test_uses_existing_document_without_create_permission(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    name = next(_names)
+    await asyncio.to_thread(httpx.put, f"{url}/docs/{name}")
 
-        async def deny(*_: object) -> None:
-            raise module.DurableStreamError("not allowed")
+    async def deny(*_: object) -> None:
+        raise module.DurableStreamError("not allowed")
 
-        monkeypatch.setattr(HttpTransport, "create", deny)
-        participant = Participant(url, name)
-        async with participant.provider as provider:
-            participant.text += "x"
-            await provider.wait_synced()
-
-    main()
+    monkeypatch.setattr(HttpTransport, "create", deny)
+    participant = Participant(url, name)
+    async with participant.provider as provider:
+        participant.text += "x"
+        await provider.wait_synced()
 
 
-def test_survives_observer_exception(url: str, caplog: pytest.LogCaptureFixture) -> None:
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        first, second = (Participant(url, name, with_awareness=True, user=user) for user in ("one", "other"))
-        assert first.awareness is not None
+async def test_survives_observer_exception(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.ERROR)
+    name = next(_names)
+    first, second = (Participant(url, name, with_awareness=True, user=user) for user in ("one", "other"))
+    assert first.awareness is not None
 
-        def failing_observer(*_: object) -> None:
-            raise RuntimeError("observer bug")
+    def failing_observer(*_: object) -> None:
+        raise RuntimeError("observer bug")
 
-        first.doc.observe(failing_observer)
-        first.awareness.observe(failing_observer)
-        async with first.provider, second.provider:
-            second.text += "x"
-            await second.provider.wait_synced()
-            await first.provider.wait_synced()
-            assert str(first.text) == "x"
-            await wait_until(lambda: first.remote_states == [{"user": "other"}])
-
-    with caplog.at_level(logging.ERROR):
-        main()
+    first.doc.observe(failing_observer)
+    first.awareness.observe(failing_observer)
+    async with first.provider, second.provider:
+        second.text += "x"
+        await second.provider.wait_synced()
+        await first.provider.wait_synced()
+        assert str(first.text) == "x"
+        await wait_until(lambda: first.remote_states == [{"user": "other"}])
     assert caplog.text.count("observer bug") > 1
 
 
-def test_awareness_tracks_joins_updates_and_departures(url: str) -> None:
-    @async_test
-    async def main() -> None:
-        name = next(_names)
-        first, second = (Participant(url, name, with_awareness=True, user=user) for user in ("one", "other"))
-        assert second.awareness is not None
-        async with first.provider:
-            await first.provider.wait_synced()
-            first.text += "the first change of all"
-            await first.provider.wait_synced()
-            async with second.provider:
-                await wait_until(
-                    lambda: first.remote_states == [{"user": "other"}] and second.remote_states == [{"user": "one"}]
-                )
-                second.awareness.set_local_state_field("cursor", 5)
-                await wait_until(lambda: first.remote_states == [{"user": "other", "cursor": 5}])
-                async with httpx.AsyncClient() as client:
-                    await client.post(f"{url}/docs/{name}?awareness=default", content=b"\xff")
-                second.awareness.set_local_state_field("cursor", 6)
-                await wait_until(lambda: first.remote_states == [{"user": "other", "cursor": 6}])
-            await wait_until(lambda: first.remote_states == [])
-            assert second.remote_states == []
-            assert second.awareness.get_local_state() == {"user": "other", "cursor": 6}, "kept for reconnecting"
-
-    main()
+async def test_awareness_tracks_joins_updates_and_departures(url: str) -> None:
+    name = next(_names)
+    first, second = (Participant(url, name, with_awareness=True, user=user) for user in ("one", "other"))
+    assert second.awareness is not None
+    async with first.provider:
+        await first.provider.wait_synced()
+        first.text += "the first change of all"
+        await first.provider.wait_synced()
+        async with second.provider:
+            await wait_until(
+                lambda: first.remote_states == [{"user": "other"}] and second.remote_states == [{"user": "one"}]
+            )
+            second.awareness.set_local_state_field("cursor", 5)
+            await wait_until(lambda: first.remote_states == [{"user": "other", "cursor": 5}])
+            async with httpx.AsyncClient() as client:
+                await client.post(f"{url}/docs/{name}?awareness=default", content=b"\xff")
+            second.awareness.set_local_state_field("cursor", 6)
+            await wait_until(lambda: first.remote_states == [{"user": "other", "cursor": 6}])
+        await wait_until(lambda: first.remote_states == [])
+        assert second.remote_states == []
+        assert second.awareness.get_local_state() == {"user": "other", "cursor": 6}, "kept for reconnecting"
 
 
-def test_sends_offline_changes_after_restart(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sends_offline_changes_after_restart(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "CLOSE_TIMEOUT_S", 0.5)
 
-    @async_test
-    async def main(node: Server) -> None:
+    with running(Server(tmp_path)) as node:
         url = f"{node.url}/v1/yjs/test"
         first, second = Participant(url, "doc"), Participant(url, "doc")
         async with first.provider, second.provider:
@@ -323,6 +278,3 @@ def test_sends_offline_changes_after_restart(tmp_path: Any, monkeypatch: pytest.
                     await provider.wait_synced()
         assert str(first.text) == str(second.text) == str(offline.text) == await read_stored_text(url, "doc")
         assert sorted(str(first.text).split()) == ["leaving", "one", "other"]
-
-    with running(Server(tmp_path)) as node:
-        main(node)

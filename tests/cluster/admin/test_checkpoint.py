@@ -17,7 +17,6 @@ from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
-from tests.cluster.auth.factories import async_test
 from tests.compat.content import append, create, serve_directory
 
 STORED_IDENTITY = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
@@ -47,7 +46,6 @@ class FakeClient:
         self.responses.append(response)
 
 
-@async_test
 async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path: Path) -> None:
     async with checkpoint_service(tmp_path) as (checkpoints, streams):
         first = FakeClient()
@@ -66,7 +64,6 @@ async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path
         assert not (tmp_path / "checkpoint").exists()
 
 
-@async_test
 async def test_rejects_idle_client_and_invalid_file_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "IDLE_TIMEOUT_S", 0.01)
     async with checkpoint_service(tmp_path) as (checkpoints, _):
@@ -79,7 +76,6 @@ async def test_rejects_idle_client_and_invalid_file_index(tmp_path: Path, monkey
             await checkpoints.serve(invalid_client.read, invalid_client.send)
 
 
-@async_test
 async def test_node_keeps_serving_after_failed_checkpoint(tmp_path: Path) -> None:
     async with checkpoint_service(tmp_path) as (checkpoints, streams):
         (tmp_path / "checkpoint").write_bytes(b"in the way")
@@ -89,14 +85,12 @@ async def test_node_keeps_serving_after_failed_checkpoint(tmp_path: Path) -> Non
         assert isinstance(await streams.append(append("s", b"y")), Appended)
 
 
-@async_test
 async def test_removes_leftover_checkpoint_at_startup(tmp_path: Path) -> None:
     (tmp_path / "checkpoint" / "db").mkdir(parents=True)
     async with checkpoint_service(tmp_path):
         assert not (tmp_path / "checkpoint").exists()
 
 
-@async_test
 async def test_cleans_up_after_cancellation_at_any_point(tmp_path: Path) -> None:
     async with checkpoint_service(tmp_path) as (checkpoints, _):
         for iterations in range(0, 60, 3):

@@ -11,7 +11,8 @@ from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from tests.cluster.admin.test_status import MEMBERS, FakePeerRpc, make_reporter, node_status
-from tests.support.virtual_time_node import simulate
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 class HangingCalls(SingleShardCalls):
@@ -39,46 +40,34 @@ def make_admin(peers: FakePeerRpc, problem: str = "") -> ShardAdmin:
 
 
 @pytest.mark.parametrize(("problem", "duration_s"), [("", STATUS_TIMEOUT_S), ("shard 1 is unavailable", 0)])
-def test_queries_members_of_unusable_shard_directly(problem: str, duration_s: float) -> None:
-    async def scenario() -> None:
-        peers, loop = FakePeerRpc(n2=node_status("n2", 9)), asyncio.get_running_loop()
-        started_s = loop.time()
-        shard = await make_admin(peers, problem).status(members_only=False, shard=1)
-        assert loop.time() - started_s == pytest.approx(duration_s)
-        assert (shard.shard, shard.cluster, shard.term, shard.leader_confirmed) == (1, "c-other", 9, False)
-        assert shard.error == (problem or "shard 1 did not answer")
-        # The serving node is also named n1, but it is not that shard's member.
-        assert [(row.member.node, row.reachable) for row in shard.members] == [("n1", False), ("n2", True)]
-        assert {cluster for _, cluster in peers.requests} == {"c-other"}
-
-    simulate(scenario)
+async def test_queries_members_of_unusable_shard_directly(problem: str, duration_s: float) -> None:
+    peers, loop = FakePeerRpc(n2=node_status("n2", 9)), asyncio.get_running_loop()
+    started_s = loop.time()
+    shard = await make_admin(peers, problem).status(members_only=False, shard=1)
+    assert loop.time() - started_s == pytest.approx(duration_s)
+    assert (shard.shard, shard.cluster, shard.term, shard.leader_confirmed) == (1, "c-other", 9, False)
+    assert shard.error == (problem or "shard 1 did not answer")
+    # The serving node is also named n1, but it is not that shard's member.
+    assert [(row.member.node, row.reachable) for row in shard.members] == [("n1", False), ("n2", True)]
+    assert {cluster for _, cluster in peers.requests} == {"c-other"}
 
 
-def test_status_of_all_shards_does_not_present_local_shard_as_the_cluster() -> None:
-    async def scenario() -> None:
-        status = await make_admin(FakePeerRpc(), "down").status(members_only=True, shard=None)
-        assert [(shard.shard, len(shard.members)) for shard in status.shards] == [(0, len(MEMBERS)), (1, 2)]
-        assert (status.leader, list(status.members), status.HasField("shard")) == ("", [], False)
-
-    simulate(scenario)
+async def test_status_of_all_shards_does_not_present_local_shard_as_the_cluster() -> None:
+    status = await make_admin(FakePeerRpc(), "down").status(members_only=True, shard=None)
+    assert [(shard.shard, len(shard.members)) for shard in status.shards] == [(0, len(MEMBERS)), (1, 2)]
+    assert (status.leader, list(status.members), status.HasField("shard")) == ("", [], False)
 
 
 @pytest.mark.parametrize(("shard", "message"), [(None, "is required"), (2, "between 0 and 1, not 2")])
-def test_rejects_change_without_valid_shard(shard: int | None, message: str) -> None:
-    async def scenario() -> None:
-        with pytest.raises(BadRequest, match=message):
-            await make_admin(FakePeerRpc()).change_membership(MemberChangeRequest(remove="n2", shard=shard))
-
-    simulate(scenario)
+async def test_rejects_change_without_valid_shard(shard: int | None, message: str) -> None:
+    with pytest.raises(BadRequest, match=message):
+        await make_admin(FakePeerRpc()).change_membership(MemberChangeRequest(remove="n2", shard=shard))
 
 
 @pytest.mark.parametrize(
     ("shard", "problem", "result"), [(0, "down", "DONE"), (1, "down", "NO_LEADER"), (1, "", "UNKNOWN")]
 )
-def test_change_has_unknown_outcome_only_if_it_was_sent(shard: int, problem: str, result: str) -> None:
-    async def scenario() -> None:
-        request = MemberChangeRequest(remove="n2", shard=shard)
-        response = await make_admin(FakePeerRpc(), problem).change_membership(request)
-        assert MemberChangeResponse.Result.Name(response.result) == result
-
-    simulate(scenario)
+async def test_change_has_unknown_outcome_only_if_it_was_sent(shard: int, problem: str, result: str) -> None:
+    request = MemberChangeRequest(remove="n2", shard=shard)
+    response = await make_admin(FakePeerRpc(), problem).change_membership(request)
+    assert MemberChangeResponse.Result.Name(response.result) == result

@@ -3,6 +3,8 @@
 import asyncio
 from random import Random
 
+import pytest
+
 from durable_streams_cluster.admin.status import READ_BARRIER_TIMEOUT_S, ReadinessStatus, StatusReporter
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.version import __version__
@@ -13,7 +15,9 @@ from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse, Traffic
-from tests.support.virtual_time_node import SimulatedClock, create, new_driver, simulate, start_node
+from tests.support.virtual_time_node import SimulatedClock, create, new_driver, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 MEMBERS = tuple(Member(NodeId(f"n{number}"), number, f"h{number}:4439", is_voter=number < 4) for number in range(1, 5))
 STORED_IDENTITY = StoredIdentity(NodeId("n1"), 1, "c-1", MEMBERS, bootstrapped=True)
@@ -63,96 +67,72 @@ def leader_status(name: str, term: int, committed: int, **match: int) -> NodeSta
     )
 
 
-def test_single_node_reports_own_status() -> None:
-    async def scenario() -> None:
-        world = await start_node()
-        await world.streams.create(create("a"))
-        stored_identity = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
-        readiness = ReadinessStatus(["disk: almost full"], draining=True)
-        response = await StatusReporter(
-            stored_identity=stored_identity, driver=world.driver, readiness=lambda: readiness, traffic=Traffic, rpc=None
-        ).cluster_status(members_only=False)
-        assert (response.cluster, response.leader, response.term, response.leader_confirmed) == ("c-1", "n1", 1, True)
-        (row,) = response.members
-        assert row.reachable
-        assert (row.lag, row.HasField("match_index")) == (0, False)
-        status = row.report
-        assert (status.node, status.instance_id, status.version, status.role) == (
-            "n1",
-            7,
-            __version__,
-            NodeStatusResponse.LEADER,
-        )
-        assert (status.first_index, status.last_index, status.committed_index, status.applied_index) == (1, 2, 2, 2)
-        assert (status.disk_free_bytes, status.disk_size_bytes) == (0, 0), "an in-memory node has no disk"
-        assert (list(status.not_ready), status.draining) == (["disk: almost full"], True)
-
-    simulate(scenario)
+async def test_single_node_reports_own_status() -> None:
+    world = await start_node()
+    await world.streams.create(create("a"))
+    stored_identity = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
+    readiness = ReadinessStatus(["disk: almost full"], draining=True)
+    response = await StatusReporter(
+        stored_identity=stored_identity, driver=world.driver, readiness=lambda: readiness, traffic=Traffic, rpc=None
+    ).cluster_status(members_only=False)
+    assert (response.cluster, response.leader, response.term, response.leader_confirmed) == ("c-1", "n1", 1, True)
+    (row,) = response.members
+    assert row.reachable
+    assert (row.lag, row.HasField("match_index")) == (0, False)
+    status = row.report
+    assert (status.node, status.instance_id, status.version, status.role) == (
+        "n1",
+        7,
+        __version__,
+        NodeStatusResponse.LEADER,
+    )
+    assert (status.first_index, status.last_index, status.committed_index, status.applied_index) == (1, 2, 2, 2)
+    assert (status.disk_free_bytes, status.disk_size_bytes) == (0, 0), "an in-memory node has no disk"
+    assert (list(status.not_ready), status.draining) == (["disk: almost full"], True)
 
 
-def test_computes_lag_from_leader_of_highest_term() -> None:
-    async def scenario() -> None:
-        peers = FakePeerRpc(
-            n2=leader_status("n2", 4, 90, n1=1, n3=1), n3=leader_status("n3", 5, 50, n1=48, n2=60, n4=10)
-        )
-        response = await make_reporter(peers).cluster_status(members_only=False)
-        assert (response.leader, response.term, response.leader_confirmed) == ("n3", 5, False)
-        assert [row.reachable for row in response.members] == [True, True, True, False]
-        assert [row.lag for row in response.members] == [2, 0, 0, 40]
-        assert [row.match_index for row in response.members] == [48, 60, 0, 10]
-        assert response.members[3].error == "h4:4439: no answer within 2 s"
-        assert [row.member.voter for row in response.members] == [True, True, True, False]
-        assert sorted(peers.requests) == [(f"h{number}:4439", "c-1") for number in (2, 3, 4)]
-
-    simulate(scenario)
+async def test_computes_lag_from_leader_of_highest_term() -> None:
+    peers = FakePeerRpc(n2=leader_status("n2", 4, 90, n1=1, n3=1), n3=leader_status("n3", 5, 50, n1=48, n2=60, n4=10))
+    response = await make_reporter(peers).cluster_status(members_only=False)
+    assert (response.leader, response.term, response.leader_confirmed) == ("n3", 5, False)
+    assert [row.reachable for row in response.members] == [True, True, True, False]
+    assert [row.lag for row in response.members] == [2, 0, 0, 40]
+    assert [row.match_index for row in response.members] == [48, 60, 0, 10]
+    assert response.members[3].error == "h4:4439: no answer within 2 s"
+    assert [row.member.voter for row in response.members] == [True, True, True, False]
+    assert sorted(peers.requests) == [(f"h{number}:4439", "c-1") for number in (2, 3, 4)]
 
 
-def test_learns_unreachable_leader_from_followers() -> None:
-    async def scenario() -> None:
-        response = await make_reporter(FakePeerRpc(n3=node_status("n3", 6, leader="n2"))).cluster_status(
-            members_only=False
-        )
-        assert (response.leader, response.term) == ("n2", 6)
-        assert not any(row.HasField("lag") or row.HasField("match_index") for row in response.members)
-
-    simulate(scenario)
+async def test_learns_unreachable_leader_from_followers() -> None:
+    response = await make_reporter(FakePeerRpc(n3=node_status("n3", 6, leader="n2"))).cluster_status(members_only=False)
+    assert (response.leader, response.term) == ("n2", 6)
+    assert not any(row.HasField("lag") or row.HasField("match_index") for row in response.members)
 
 
-def test_member_with_wrong_identity_is_unreachable() -> None:
-    async def scenario() -> None:
-        wiped = node_status("n3", 1)
-        wiped.instance_id = 33
-        response = await make_reporter(FakePeerRpc(n2=node_status("n9", 1), n3=wiped)).cluster_status(
-            members_only=False
-        )
-        assert [row.reachable for row in response.members] == [True, False, False, False]
-        assert "unexpected node n9" in response.members[1].error
-        assert "unexpected node n3 with instance ID 33" in response.members[2].error
-
-    simulate(scenario)
+async def test_member_with_wrong_identity_is_unreachable() -> None:
+    wiped = node_status("n3", 1)
+    wiped.instance_id = 33
+    response = await make_reporter(FakePeerRpc(n2=node_status("n9", 1), n3=wiped)).cluster_status(members_only=False)
+    assert [row.reachable for row in response.members] == [True, False, False, False]
+    assert "unexpected node n9" in response.members[1].error
+    assert "unexpected node n3 with instance ID 33" in response.members[2].error
 
 
-def test_members_only_contacts_no_peers_and_has_bounded_time() -> None:
-    async def scenario() -> None:
-        peers = FakePeerRpc()
-        reporter = make_reporter(peers)
-        before = asyncio.get_running_loop().time()
-        response = await reporter.cluster_status(members_only=True)
-        assert asyncio.get_running_loop().time() - before <= READ_BARRIER_TIMEOUT_S + 0.01
-        assert [row.member.node for row in response.members] == ["n1", "n2", "n3", "n4"]
-        assert not any(row.reachable for row in response.members)
-        assert not response.leader_confirmed
-        assert peers.requests == []
-
-    simulate(scenario)
+async def test_members_only_contacts_no_peers_and_has_bounded_time() -> None:
+    peers = FakePeerRpc()
+    reporter = make_reporter(peers)
+    before = asyncio.get_running_loop().time()
+    response = await reporter.cluster_status(members_only=True)
+    assert asyncio.get_running_loop().time() - before <= READ_BARRIER_TIMEOUT_S + 0.01
+    assert [row.member.node for row in response.members] == ["n1", "n2", "n3", "n4"]
+    assert not any(row.reachable for row in response.members)
+    assert not response.leader_confirmed
+    assert peers.requests == []
 
 
-def test_requests_that_arrive_during_a_round_share_the_next_one() -> None:
-    async def scenario() -> None:
-        peers = FakePeerRpc()
-        reporter = make_reporter(peers)
-        first, *others = await asyncio.gather(*(reporter.cluster_status(members_only=False) for _ in range(20)))
-        assert len(peers.requests) == 2 * 3
-        assert all(response is others[0] and response is not first for response in others)
-
-    simulate(scenario)
+async def test_requests_that_arrive_during_a_round_share_the_next_one() -> None:
+    peers = FakePeerRpc()
+    reporter = make_reporter(peers)
+    first, *others = await asyncio.gather(*(reporter.cluster_status(members_only=False) for _ in range(20)))
+    assert len(peers.requests) == 2 * 3
+    assert all(response is others[0] and response is not first for response in others)

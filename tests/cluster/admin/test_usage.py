@@ -6,27 +6,25 @@ from msgspec.structs import replace
 from durable_streams_cluster.admin import usage
 from durable_streams_cluster.common.errors import Unavailable
 from tests.support.sharded import running_shards
-from tests.support.virtual_time_node import create, simulate
+from tests.support.virtual_time_node import create
+
+pytestmark = pytest.mark.loop("virtual")
 
 
-def test_pages_sum_usage_over_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pages_sum_usage_over_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(usage, "PAGE_SIZE", 2)
+    async with running_shards(2) as deployment:
+        lister, _ = (usage.UsageLister(node.group.view, node.calls) for node in deployment.shards)
+        for shard, owner in ((0, "a"), (0, "b"), (0, "c"), (1, "b"), (1, "c")):
+            command = replace(create(deployment.path_on(shard, owner)), owner=owner, body=b"123")
+            await deployment.shards[shard].local.create(command)
+        await deployment.shards[0].local.create(create(deployment.path_on(0, "unowned")))
 
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            lister, _ = (usage.UsageLister(node.group.view, node.calls) for node in deployment.shards)
-            for shard, owner in ((0, "a"), (0, "b"), (0, "c"), (1, "b"), (1, "c")):
-                command = replace(create(deployment.path_on(shard, owner)), owner=owner, body=b"123")
-                await deployment.shards[shard].local.create(command)
-            await deployment.shards[0].local.create(create(deployment.path_on(0, "unowned")))
+        async def page(after: str) -> list[tuple[str, int, int]]:
+            return [(row.owner, row.streams, row.stored_bytes) for row in (await lister.list_owners(after)).owners]
 
-            async def page(after: str) -> list[tuple[str, int, int]]:
-                return [(row.owner, row.streams, row.stored_bytes) for row in (await lister.list_owners(after)).owners]
-
-            assert await page("") == [("a", 1, 3), ("b", 2, 6)]
-            assert await page("b") == [("c", 2, 6)]
-            deployment.cut(1)
-            with pytest.raises(Unavailable, match="usage of shard 1"):
-                await page("")
-
-    simulate(main)
+        assert await page("") == [("a", 1, 3), ("b", 2, 6)]
+        assert await page("b") == [("c", 2, 6)]
+        deployment.cut(1)
+        with pytest.raises(Unavailable, match="usage of shard 1"):
+            await page("")

@@ -1,6 +1,5 @@
 """Read backpressure: unsent bytes are counted, pages shrink, and pages that cannot shrink are rejected."""
 
-import asyncio
 from dataclasses import replace
 
 import pytest
@@ -12,7 +11,9 @@ from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.streams.offsets import START
 from tests.cluster.http_server.harness import serving, wait_until
 from tests.support.records import separate_records
-from tests.support.virtual_time_node import append, create, simulate, start_node
+from tests.support.virtual_time_node import append, create, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 LIMITS = replace(Limits(), max_unsent_bytes=100 * KIB, backpressure_read_bytes=10 * KIB)
 
@@ -43,41 +44,36 @@ def test_unsent_bytes_determine_page_size_and_admission(
             budget.admit(make_page(1000 * KIB))
 
 
-def test_page_respects_max_bytes_without_splitting_appends() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s"))
-        for _ in range(10):
-            await world.streams.append(append("s", b"x" * 100))
-        sizes = []
-        for max_bytes in (None, 250, 1, None):
-            result = await world.streams.read("s", START, max_bytes)
-            assert isinstance(result, Page)
-            sizes.append(len(result.bodies))
-        assert sizes == [10, 2, 1, 10]
-
-    simulate(main)
+async def test_page_respects_max_bytes_without_splitting_appends() -> None:
+    world = await start_node()
+    await world.streams.create(create("s"))
+    for _ in range(10):
+        await world.streams.append(append("s", b"x" * 100))
+    sizes = []
+    for max_bytes in (None, 250, 1, None):
+        result = await world.streams.read("s", START, max_bytes)
+        assert isinstance(result, Page)
+        sizes.append(len(result.bodies))
+    assert sizes == [10, 2, 1, 10]
 
 
-def test_counts_unsent_bytes_and_disconnects_stalled_reader() -> None:
+@pytest.mark.loop("asyncio")
+async def test_counts_unsent_bytes_and_disconnects_stalled_reader() -> None:
     limits = replace(Limits(), max_unsent_bytes=2 * 1024 * KIB)
 
     async def app(_scope: object, _receive: object, send: object) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": []})  # type: ignore[operator]
         await send({"type": "http.response.body", "body": bytes(32 * 1024 * KIB)})  # type: ignore[operator]
 
-    async def main() -> None:
-        async with serving(app, limits) as world:
-            state = world.server.state
-            client = await world.connect()
-            client.send(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
-            await wait_until(lambda: state.unsent_bytes > 0)
-            assert state.is_under_pressure
-            for _ in range(3):
-                world.advance_time(1)
-            await wait_until(lambda: not state.connections)
-            assert state.unsent_bytes == 0
-            assert not state.unsent_by_connection
-            assert state.rejected["slow_reader"] == 1
-
-    asyncio.run(main())
+    async with serving(app, limits) as world:
+        state = world.server.state
+        client = await world.connect()
+        client.send(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+        await wait_until(lambda: state.unsent_bytes > 0)
+        assert state.is_under_pressure
+        for _ in range(3):
+            world.advance_time(1)
+        await wait_until(lambda: not state.connections)
+        assert state.unsent_bytes == 0
+        assert not state.unsent_by_connection
+        assert state.rejected["slow_reader"] == 1

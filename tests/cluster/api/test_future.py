@@ -38,19 +38,16 @@ def test_failing_callback_does_not_block_others(caplog: pytest.LogCaptureFixture
     assert [record.message for record in caplog.records] == ["write result callback failed"]
 
 
-def test_can_be_awaited_before_and_after_completion() -> None:
-    async def wait() -> None:
-        future, failed = WriteFuture(), WriteFuture()
-        waiting = [asyncio.ensure_future(future), asyncio.ensure_future(future), asyncio.ensure_future(failed)]
-        await asyncio.sleep(0)
-        cancelled = waiting.pop(0)
-        cancelled.cancel()
-        future.set_result(DELETED)
-        failed.set_result(Unavailable("no leader"))
-        assert await waiting[0] == await future == DELETED
-        for awaitable in (waiting[1], failed):
-            with pytest.raises(Unavailable, match="no leader"):
-                await awaitable
-        assert cancelled.cancelled()
-
-    asyncio.run(wait())
+async def test_can_be_awaited_before_and_after_completion() -> None:
+    future, failed = WriteFuture(), WriteFuture()
+    waiting = [asyncio.ensure_future(future), asyncio.ensure_future(future), asyncio.ensure_future(failed)]
+    await asyncio.sleep(0)
+    cancelled = waiting.pop(0)
+    cancelled.cancel()
+    future.set_result(DELETED)
+    failed.set_result(Unavailable("no leader"))
+    assert await waiting[0] == await future == DELETED
+    for awaitable in (waiting[1], failed):
+        with pytest.raises(Unavailable, match="no leader"):
+            await awaitable
+    assert cancelled.cancelled()

@@ -9,7 +9,9 @@ from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.api.watch import MAX_PAGE_BYTES, WATCHES_PER_SLICE, NotificationQueue, Notify
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.view import Record
-from tests.support.virtual_time_node import settle, simulate
+from tests.support.virtual_time_node import settle
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def page(start: int, body: bytes, stream_id: str = "id") -> Page:
@@ -45,18 +47,15 @@ def test_bounds_bytes_of_queued_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     assert deliver(("s", page(1, b"aaa")), ("t", page(1, b"bbb")), ("u", page(1, b"cc"))) == [b"aaa", None, b"cc"]
 
 
-def test_interrupted_notification_finishes_before_the_next_one() -> None:
-    async def main() -> None:
-        queue = NotificationQueue()
-        received: list[list[Page | None]] = [[] for _ in range(2 * WATCHES_PER_SLICE + 1)]
-        watches: dict[object, Notify] = {index: pages.append for index, pages in enumerate(received)}
-        for position, body in enumerate((b"a", b"b", b"c"), 1):
-            queue.put("s", watches, page(position, body))
-            queue.deliver()
-        assert sum(map(len, received)) == WATCHES_PER_SLICE
-        await asyncio.sleep(0)
-        assert sum(map(len, received)) == 2 * WATCHES_PER_SLICE
-        await settle()
-        assert {tuple(each and each.content for each in pages) for pages in received} == {(b"a", b"bc")}
-
-    simulate(main)
+async def test_interrupted_notification_finishes_before_the_next_one() -> None:
+    queue = NotificationQueue()
+    received: list[list[Page | None]] = [[] for _ in range(2 * WATCHES_PER_SLICE + 1)]
+    watches: dict[object, Notify] = {index: pages.append for index, pages in enumerate(received)}
+    for position, body in enumerate((b"a", b"b", b"c"), 1):
+        queue.put("s", watches, page(position, body))
+        queue.deliver()
+    assert sum(map(len, received)) == WATCHES_PER_SLICE
+    await asyncio.sleep(0)
+    assert sum(map(len, received)) == 2 * WATCHES_PER_SLICE
+    await settle()
+    assert {tuple(each and each.content for each in pages) for pages in received} == {(b"a", b"bc")}

@@ -1,9 +1,6 @@
 """Test keys, token factories and an auth file that trusts the tokens."""
 
-import asyncio
-import functools
 import json
-from collections.abc import Callable, Coroutine
 from hashlib import sha256
 from typing import Any
 
@@ -44,16 +41,6 @@ allow = ["all:users/{{sub}}/"]
 name = "worker.test"
 allow = ["append:jobs/"]
 """
-
-
-def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run an async test in its own event loop."""
-
-    @functools.wraps(test)
-    def run(*args: Any, **kwargs: Any) -> None:
-        asyncio.run(test(*args, **kwargs))
-
-    return run
 
 
 def jwks(**keys: Any) -> str:

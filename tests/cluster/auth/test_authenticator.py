@@ -18,7 +18,6 @@ from tests.cluster.auth.factories import (
     POLICY,
     RSA,
     STATIC_TOKEN,
-    async_test,
     external_token,
     jwks,
     mint_token,
@@ -56,7 +55,6 @@ class World:
         return self.jwks.encode()
 
 
-@async_test
 async def test_authenticates_each_kind_of_credentials() -> None:
     world = World()
     for credentials, operation, path in (
@@ -76,7 +74,6 @@ async def test_authenticates_each_kind_of_credentials() -> None:
             principal.check_admin()
 
 
-@async_test
 async def test_errors_name_the_required_scope() -> None:
     world = World()
     with pytest.raises(Unauthenticated, match=r"no token was sent; required scope: read:a%20b$") as anonymous:
@@ -92,7 +89,6 @@ async def test_errors_name_the_required_scope() -> None:
         await World("").authenticator.authenticate(Credentials())
 
 
-@async_test
 async def test_principal_expires_with_token() -> None:
     world = World()
     principal = await world.authenticator.authenticate(Credentials(token := mint_token("read:a")))
@@ -103,7 +99,6 @@ async def test_principal_expires_with_token() -> None:
         await world.authenticator.authenticate(Credentials(token))
 
 
-@async_test
 async def test_policy_change_invalidates_principals() -> None:
     world = World()
     notifications: list[None] = []
@@ -116,7 +111,6 @@ async def test_policy_change_invalidates_principals() -> None:
         await world.authenticator.authenticate(Credentials(STATIC_TOKEN))
 
 
-@async_test
 async def test_policy_change_during_jwks_fetch_applies() -> None:
     world = World()
     pending = asyncio.ensure_future(world.authenticator.authenticate(Credentials(external_token())))
@@ -128,7 +122,6 @@ async def test_policy_change_during_jwks_fetch_applies() -> None:
         await pending
 
 
-@async_test
 async def test_unknown_key_triggers_rate_limited_jwks_fetch() -> None:
     world = World()
     await world.authenticator.authenticate(Credentials(external_token()))
@@ -149,7 +142,6 @@ async def test_unknown_key_triggers_rate_limited_jwks_fetch() -> None:
     assert len(world.fetches) == 2
 
 
-@async_test
 async def test_unreachable_issuer_is_unavailable_unless_keys_are_cached() -> None:
     world = World()
     world.jwks = ""
@@ -164,7 +156,6 @@ async def test_unreachable_issuer_is_unavailable_unless_keys_are_cached() -> Non
     await world.authenticator.authenticate(Credentials(external_token(exp=NOW_S + 9999)))  # The cached keys stay valid.
 
 
-@async_test
 async def test_counts_usage_by_policy_entry() -> None:
     world = World()
     for credentials in (
@@ -181,14 +172,12 @@ async def test_counts_usage_by_policy_entry() -> None:
     assert totals == {"token billing": (1, 5), "durable-streams": (2, 10)}
 
 
-@async_test
 async def test_gateway_is_not_rate_limited() -> None:
     world = World(POLICY + "[limits]\nrequests-per-second = 1\n")
     assert (await world.authenticator.authenticate(Credentials(mint_token("all:* all:__ds/")))).rate_limiter is None
     assert (await world.authenticator.authenticate(Credentials(mint_token("all:*")))).rate_limiter is not None
 
 
-@async_test
 async def test_tokens_of_one_subject_share_a_rate_limit() -> None:
     world = World(POLICY + "[limits]\nrequests-per-second = 1\n")
     for number in range(2):
@@ -203,7 +192,6 @@ async def test_tokens_of_one_subject_share_a_rate_limit() -> None:
             principal.rate_limiter.charge(world.clock.monotonic_ms(), requests=1)
 
 
-@async_test
 async def test_poll_reports_key_change_found_by_request() -> None:
     """Regression: if a request fetched the new keys before the poll, principals of the old key stayed valid."""
     world = World()
@@ -216,7 +204,6 @@ async def test_poll_reports_key_change_found_by_request() -> None:
     assert not await world.jwks_cache.poll(issuer)
 
 
-@async_test
 async def test_slow_load_does_not_overwrite_newer_keys() -> None:
     """Regression: a load that started before a key rotation finished last and briefly removed the new key."""
     world = World()
@@ -243,7 +230,7 @@ async def test_slow_load_does_not_overwrite_newer_keys() -> None:
     assert len(await keys.get(issuer)) == 2
 
 
-def test_rate_limit_debt_survives_cache_flood(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rate_limit_debt_survives_cache_flood(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authenticator_module, "MAX_CACHED_PRINCIPALS", 3)
     world = World(POLICY + "[limits]\nappend-bytes-per-second = 1")
 
@@ -251,19 +238,15 @@ def test_rate_limit_debt_survives_cache_flood(monkeypatch: pytest.MonkeyPatch) -
         principal = await world.authenticator.authenticate(Credentials(mint_token("append:*", sub=subject)))
         principal.charge(world.clock.monotonic_ms, append_bytes=size)
 
-    async def main() -> None:
-        await append("ann", 1000)
-        for number in range(20):
-            await append(f"other-{number}", 0)
-        assert len(world.authenticator._rate_limiters) <= 4, "limiters without debt are dropped"
-        with pytest.raises(Overloaded):
-            await append("ann", 1)
-
-    asyncio.run(main())
+    await append("ann", 1000)
+    for number in range(20):
+        await append(f"other-{number}", 0)
+    assert len(world.authenticator._rate_limiters) <= 4, "limiters without debt are dropped"
+    with pytest.raises(Overloaded):
+        await append("ann", 1)
 
 
 @pytest.mark.parametrize(("document", "trusted_ms"), [("", MAX_STALE_MS), ('{"keys": []}', MAX_AGE_MS)])
-@async_test
 async def test_drops_keys_that_issuer_no_longer_serves(document: str, trusted_ms: int) -> None:
     policy = POLICY.replace("keys.json", "https://login.test/keys")
     world, issuer = World(policy), parse(policy).issuers[ISSUER]
@@ -281,7 +264,6 @@ async def test_drops_keys_that_issuer_no_longer_serves(document: str, trusted_ms
     assert await world.jwks_cache.get(issuer)
 
 
-@async_test
 async def test_limits_requests_that_wait_for_keys() -> None:
     world, issuer = World(), parse(POLICY).issuers[ISSUER]
     waiters = [asyncio.create_task(world.jwks_cache.get(issuer)) for _ in range(MAX_WAITERS)]

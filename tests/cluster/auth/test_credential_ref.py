@@ -19,7 +19,6 @@ from tests.cluster.auth.factories import (
     RSA,
     SIGNING_KEY,
     STATIC_TOKEN,
-    async_test,
     external_token,
     jwks,
     mint_token,
@@ -41,7 +40,6 @@ async def store(world: World, credentials: Credentials) -> CredentialRef:
 
 
 @pytest.mark.parametrize("kind", CREDENTIALS)
-@async_test
 async def test_reference_survives_expiry_and_restart(kind: str) -> None:
     world, restarted = World(), World()
     original = await world.authenticator.authenticate(CREDENTIALS[kind])
@@ -63,7 +61,6 @@ async def test_reference_survives_expiry_and_restart(kind: str) -> None:
         ("anonymous", '[anonymous]\nallow = ["read:public/"]', ""),
     ],
 )
-@async_test
 async def test_policy_change_revokes_only_the_affected_credential(kind: str, old: str, new: str) -> None:
     world = World()
     stored = {name: await store(world, credentials) for name, credentials in CREDENTIALS.items()}
@@ -75,7 +72,6 @@ async def test_policy_change_revokes_only_the_affected_credential(kind: str, old
         await world.authenticator.resolve(credential)
 
 
-@async_test
 async def test_resolved_principal_has_the_reduced_scopes() -> None:
     world = World()
     static, external = await store(world, CREDENTIALS["static"]), await store(world, CREDENTIALS["external"])
@@ -84,7 +80,6 @@ async def test_resolved_principal_has_the_reduced_scopes() -> None:
     assert (await world.authenticator.resolve(external)).scopes.texts == ("all:users/ann/",)
 
 
-@async_test
 async def test_reference_follows_the_keys_of_the_issuer() -> None:
     world, other_node = World(), World()
     world.jwks = jwks(rsa=RSA, ec=EC, ed=ED)
@@ -99,7 +94,6 @@ async def test_reference_follows_the_keys_of_the_issuer() -> None:
         await other_node.authenticator.resolve(old)
 
 
-@async_test
 async def test_unreachable_issuer_is_not_revocation() -> None:
     restarted = World()
     restarted.jwks = ""

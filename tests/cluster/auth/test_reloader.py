@@ -13,7 +13,7 @@ from durable_streams_cluster.auth.reloader import AuthFileReloader
 from durable_streams_cluster.common.errors import ConfigError, Unauthenticated
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
-from tests.cluster.auth.factories import EC, POLICY, RSA, STATIC_TOKEN, async_test, external_token, jwks
+from tests.cluster.auth.factories import EC, POLICY, RSA, STATIC_TOKEN, external_token, jwks
 from tests.cluster.auth.test_authenticator import FakeClock
 
 
@@ -25,7 +25,6 @@ def path(tmp_path: Path) -> Path:
     return path
 
 
-@async_test
 async def test_applies_valid_changes_and_ignores_invalid_files(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     auth = AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
     await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
@@ -45,7 +44,6 @@ async def test_applies_valid_changes_and_ignores_invalid_files(path: Path, caplo
         await auth.authenticator.authenticate(Credentials(STATIC_TOKEN))
 
 
-@async_test
 async def test_reloads_jwks_file(path: Path) -> None:
     auth = AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
     await auth.authenticator.authenticate(Credentials(external_token()))
@@ -66,7 +64,6 @@ class _JwksHandler(http.server.BaseHTTPRequestHandler):
         pass
 
 
-@async_test
 async def test_slow_issuer_does_not_delay_token_revocation(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: an issuer that sent its keys byte by byte blocked policy reloads indefinitely."""
     monkeypatch.setattr("durable_streams_cluster.auth.reloader.JWKS_WAIT_S", 0.01)
@@ -86,7 +83,6 @@ async def test_slow_issuer_does_not_delay_token_revocation(path: Path, monkeypat
     await auth.reload()
 
 
-@async_test
 async def test_fetches_jwks_from_url(path: Path) -> None:
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), _JwksHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -98,7 +94,6 @@ async def test_fetches_jwks_from_url(path: Path) -> None:
         server.shutdown()
 
 
-@async_test
 async def test_jwks_timeout_covers_whole_response(path: Path) -> None:
     """Regression: the timeout applied per read, so an issuer that trickled bytes held a thread indefinitely."""
 
@@ -126,7 +121,6 @@ def test_startup_fails_on_unusable_file(path: Path) -> None:
         AuthFileReloader(str(path), FakeClock(), Supervisor(Metrics()))
 
 
-@async_test
 async def test_empty_file_keeps_previous_policy(tmp_path: Path) -> None:
     path = tmp_path / "auth.toml"
     path.write_text(POLICY)

@@ -19,12 +19,14 @@ from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import admin_pb2, streams_pb2
-from tests.cluster.auth.factories import POLICY, SIGNING_KEY, STATIC_TOKEN, async_test
+from tests.cluster.auth.factories import POLICY, SIGNING_KEY, STATIC_TOKEN
 from tests.cluster.grpc_api.harness import grpc_node
 from tests.cluster.grpc_api.test_auth import fail_fetch
 from tests.support import asgi
 from tests.support.http_stack import http_app
-from tests.support.virtual_time_node import SimulatedClock, append, content, create, settle, simulate, start_node
+from tests.support.virtual_time_node import SimulatedClock, append, content, create, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 BILLING_SCOPE = "read+append:billing/"
 REVOKED, NARROWED = "", POLICY.replace(BILLING_SCOPE, "read+append:other/")
@@ -43,62 +45,53 @@ def make_authenticator(clock: Clock) -> Authenticator:
 
 @pytest.mark.parametrize("policy", [REVOKED, NARROWED, POLICY], ids=["revoked", "narrowed", "unchanged"])
 @pytest.mark.parametrize("request_line", ["POST /v1/stream/billing/1", "GET /v1/stream/billing/1?offset=-1&live=sse"])
-def test_aborts_request_that_waits_for_its_client(request_line: str, policy: str) -> None:
-    async def main() -> None:
-        world = await start_node()
-        authenticator = make_authenticator(world.clock)
-        app = http_app(world.streams, world.limits, world.clock, world.metrics, authenticator=authenticator)
-        await world.streams.create(create("billing/1"))
-        exchange = asgi.parse(f"{request_line}\nauthorization: Bearer {STATIC_TOKEN}\ncontent-type: text/plain\n\nslow")
-        exchange.more_body = exchange.paused = True
-        exchange.start(app)
-        await settle()
-        authenticator.set_policy(parse(policy))
-        await asyncio.sleep(GRACE_PERIOD_S + 0.1)
-        await world.streams.append(append("billing/1", b"secret"))
-        exchange.more_body = False
-        exchange.send_chunk(b" body")
-        exchange.resume_reading()
-        if policy == POLICY:
-            await exchange.finish()
-            assert exchange.status in (200, 204)
-            return
-        with pytest.raises(ResponseAborted):
-            await exchange.finish()
-        assert (await content(world, "billing/1"), exchange.body) == (b"secret", b"")
-
-    simulate(main)
+async def test_aborts_request_that_waits_for_its_client(request_line: str, policy: str) -> None:
+    world = await start_node()
+    authenticator = make_authenticator(world.clock)
+    app = http_app(world.streams, world.limits, world.clock, world.metrics, authenticator=authenticator)
+    await world.streams.create(create("billing/1"))
+    exchange = asgi.parse(f"{request_line}\nauthorization: Bearer {STATIC_TOKEN}\ncontent-type: text/plain\n\nslow")
+    exchange.more_body = exchange.paused = True
+    exchange.start(app)
+    await settle()
+    authenticator.set_policy(parse(policy))
+    await asyncio.sleep(GRACE_PERIOD_S + 0.1)
+    await world.streams.append(append("billing/1", b"secret"))
+    exchange.more_body = False
+    exchange.send_chunk(b" body")
+    exchange.resume_reading()
+    if policy == POLICY:
+        await exchange.finish()
+        assert exchange.status in (200, 204)
+        return
+    with pytest.raises(ResponseAborted):
+        await exchange.finish()
+    assert (await content(world, "billing/1"), exchange.body) == (b"secret", b"")
 
 
-def test_checks_operation_that_starts_after_the_change() -> None:
-    async def main() -> None:
-        authenticator = make_authenticator(SimulatedClock())
-        principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
-        authenticator.set_policy(parse(REVOKED))
-        with pytest.raises(AccessRevoked):
-            await authenticator.revocations.cancel_on_revocation(principal, lambda _: None, asyncio.Event().wait())
-
-    simulate(main)
+async def test_checks_operation_that_starts_after_the_change() -> None:
+    authenticator = make_authenticator(SimulatedClock())
+    principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
+    authenticator.set_policy(parse(REVOKED))
+    with pytest.raises(AccessRevoked):
+        await authenticator.revocations.cancel_on_revocation(principal, lambda _: None, asyncio.Event().wait())
 
 
-def test_ends_operation_and_counts_failure_if_check_fails_unexpectedly() -> None:
+async def test_ends_operation_and_counts_failure_if_check_fails_unexpectedly() -> None:
     def authorize(_: object) -> None:
         raise KeyError
 
-    async def main() -> None:
-        clock, metrics = SimulatedClock(), Metrics()
-        authenticator = Authenticator(parse(POLICY), JwksCache(fail_fetch, clock), clock, Supervisor(metrics))
-        principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
-        authenticator.set_policy(parse(POLICY))
-        with pytest.raises(AccessRevoked):
-            await authenticator.revocations.cancel_on_revocation(principal, authorize, asyncio.Event().wait())
-        assert metrics.background_task_errors == {("revocation-check", "failed"): 1}
-
-    simulate(main)
+    clock, metrics = SimulatedClock(), Metrics()
+    authenticator = Authenticator(parse(POLICY), JwksCache(fail_fetch, clock), clock, Supervisor(metrics))
+    principal = await authenticator.authenticate(Credentials(STATIC_TOKEN))
+    authenticator.set_policy(parse(POLICY))
+    with pytest.raises(AccessRevoked):
+        await authenticator.revocations.cancel_on_revocation(principal, authorize, asyncio.Event().wait())
+    assert metrics.background_task_errors == {("revocation-check", "failed"): 1}
 
 
 @pytest.mark.parametrize("method", STREAMING_METHODS, ids=lambda method: method.name)
-@async_test
+@pytest.mark.loop("asyncio")
 async def test_fails_streaming_call_that_is_blocked(method: MethodDescriptor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(revocation, "GRACE_PERIOD_S", 0)
     authenticator, started = make_authenticator(SystemClock()), asyncio.Event()

@@ -14,7 +14,6 @@ from durable_streams_client.errors import AuthenticationError
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.net.pki import subject_alt_names
 from durable_streams_cluster.server.node import run_node
-from tests.cluster.auth.factories import async_test
 
 
 def test_generates_and_renews_valid_node_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -46,7 +45,6 @@ def test_git_ignores_generated_files(tmp_path: Path) -> None:
     assert subprocess.check_output(["git", "status", "--porcelain"], cwd=tmp_path) == b""
 
 
-@async_test
 async def test_secured_node_requires_token_over_tls(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "secure"
     assert main.main(["secure", str(folder)]) == 0

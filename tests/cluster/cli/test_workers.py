@@ -8,11 +8,10 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-import uvloop
 
 from durable_streams_cluster.cli import workers as module
 from durable_streams_cluster.cli.workers import WorkerPool
@@ -20,11 +19,11 @@ from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.config.schema import Address
 from tests.support.cluster_process import kill
 from tests.support.server_process import LOOPBACK, free_ports
-from tests.support.virtual_time_node import settle
-
-pytestmark = pytest.mark.integration
 
 TIMEOUT_S = 20.0
+
+pytestmark = [pytest.mark.integration, pytest.mark.loop("uvloop", timeout_s=TIMEOUT_S, tasks_end_within_s=0)]
+
 ANY_PORT = Address(LOOPBACK, 0)
 
 SCRIPT = """
@@ -99,17 +98,6 @@ async def supervised(world: World) -> AsyncIterator[None]:
     yield
 
 
-def run(test: Callable[[], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            await test()
-        await settle()
-        assert asyncio.all_tasks() == {asyncio.current_task()}
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(main())
-
-
 @pytest.fixture(autouse=True)
 def _short_restart_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RESTART_DELAY_S", 0.01)
@@ -123,165 +111,131 @@ def logged_fields(caplog: pytest.LogCaptureFixture, message: str) -> list[dict[s
 # --- Port reservation
 
 
-def test_reserves_port_exclusively() -> None:
-    async def main() -> None:
-        first = WorkerPool({"http": ANY_PORT}, 1, [])
-        assert first.addresses["http"].port != 0
-        with pytest.raises(
-            ConfigError, match=f"http: cannot listen on {first.addresses['http']}: the address is in use"
-        ):
+async def test_reserves_port_exclusively() -> None:
+    first = WorkerPool({"http": ANY_PORT}, 1, [])
+    assert first.addresses["http"].port != 0
+    with pytest.raises(ConfigError, match=f"http: cannot listen on {first.addresses['http']}: the address is in use"):
+        WorkerPool({"http": first.addresses["http"]}, 1, [])
+    with pytest.raises(OSError, match="in use"):
+        socket.create_server((LOOPBACK, first.addresses["http"].port))
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((LOOPBACK, first.addresses["http"].port))
+    with socket.create_server((LOOPBACK, first.addresses["http"].port), reuse_port=True) as listener:
+        with pytest.raises(ConfigError):
             WorkerPool({"http": first.addresses["http"]}, 1, [])
-        with pytest.raises(OSError, match="in use"):
-            socket.create_server((LOOPBACK, first.addresses["http"].port))
-        with pytest.raises(ConnectionRefusedError):
-            socket.create_connection((LOOPBACK, first.addresses["http"].port))
-        with socket.create_server((LOOPBACK, first.addresses["http"].port), reuse_port=True) as listener:
-            with pytest.raises(ConfigError):
-                WorkerPool({"http": first.addresses["http"]}, 1, [])
-            for _ in range(20):
-                socket.create_connection((LOOPBACK, first.addresses["http"].port)).close()
-                listener.accept()[0].close()
-        await first.stop()
-        second = WorkerPool({"http": first.addresses["http"]}, 1, [])
-        await second.stop()
-
-    run(main)
+        for _ in range(20):
+            socket.create_connection((LOOPBACK, first.addresses["http"].port)).close()
+            listener.accept()[0].close()
+    await first.stop()
+    second = WorkerPool({"http": first.addresses["http"]}, 1, [])
+    await second.stop()
 
 
-def test_reserves_port_with_closed_connections_of_earlier_server() -> None:
-    async def main() -> None:
-        address = Address(LOOPBACK, *free_ports(1))
-        with socket.create_server((LOOPBACK, address.port)) as earlier, socket.create_connection(earlier.getsockname()):
-            earlier.accept()[0].close()  # The side that closes first enters TIME_WAIT.
-        pool = WorkerPool({"http": address}, 1, [])
-        with pytest.raises(ConfigError, match="is in use"):
-            WorkerPool({"http": address}, 1, [])
-        await pool.stop()
-
-    run(main)
+async def test_reserves_port_with_closed_connections_of_earlier_server() -> None:
+    address = Address(LOOPBACK, *free_ports(1))
+    with socket.create_server((LOOPBACK, address.port)) as earlier, socket.create_connection(earlier.getsockname()):
+        earlier.accept()[0].close()  # The side that closes first enters TIME_WAIT.
+    pool = WorkerPool({"http": address}, 1, [])
+    with pytest.raises(ConfigError, match="is in use"):
+        WorkerPool({"http": address}, 1, [])
+    await pool.stop()
 
 
-def test_rejects_unavailable_address() -> None:
-    async def main() -> None:
-        (port,) = free_ports(1)
-        for reuse in (False, True):
-            with (
-                socket.create_server((LOOPBACK, port), reuse_port=reuse),
-                pytest.raises(ConfigError, match="is in use"),
-            ):
-                WorkerPool({"http": Address(LOOPBACK, port)}, 1, [])
-        with pytest.raises(ConfigError, match=r"cannot listen on 192\.0\.2\.1:5"):
-            WorkerPool({"http": Address("192.0.2.1", 5)}, 1, [])
-        with pytest.raises(ConfigError, match=r"cannot listen on nowhere\.invalid:5"):
-            WorkerPool({"http": Address("nowhere.invalid", 5)}, 1, [])
-
-    run(main)
+async def test_rejects_unavailable_address() -> None:
+    (port,) = free_ports(1)
+    for reuse in (False, True):
+        with (
+            socket.create_server((LOOPBACK, port), reuse_port=reuse),
+            pytest.raises(ConfigError, match="is in use"),
+        ):
+            WorkerPool({"http": Address(LOOPBACK, port)}, 1, [])
+    with pytest.raises(ConfigError, match=r"cannot listen on 192\.0\.2\.1:5"):
+        WorkerPool({"http": Address("192.0.2.1", 5)}, 1, [])
+    with pytest.raises(ConfigError, match=r"cannot listen on nowhere\.invalid:5"):
+        WorkerPool({"http": Address("nowhere.invalid", 5)}, 1, [])
 
 
 # --- Startup
 
 
-def test_passes_address_and_number_to_each_worker(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with open_world(tmp_path, "good", "good", "good") as world:
-            lines = await world.workers.start(world.stopping)
-            http = world.workers.addresses["http"]
-            assert lines == [f"ready http={http} ops=127.0.0.1:{5000 + number}" for number in range(3)]
-            assert len(set(world.workers.pids())) == 3
-
-    run(main)
+async def test_passes_address_and_number_to_each_worker(tmp_path: Path) -> None:
+    async with open_world(tmp_path, "good", "good", "good") as world:
+        lines = await world.workers.start(world.stopping)
+        http = world.workers.addresses["http"]
+        assert lines == [f"ready http={http} ops=127.0.0.1:{5000 + number}" for number in range(3)]
+        assert len(set(world.workers.pids())) == 3
 
 
 @pytest.mark.parametrize(("code", "error"), [("2", ConfigError), ("1", Unavailable)])
-def test_startup_fails_if_one_worker_fails(
+async def test_startup_fails_if_one_worker_fails(
     code: str, error: type[Exception], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def main() -> None:
-        async with open_world(tmp_path, "good", code, "slow") as world:
-            starting = asyncio.ensure_future(world.workers.start(world.stopping))
-            with pytest.raises(error, match=rf"worker 1 could not start \(exit code {code}\)"):
-                await starting
-
-    run(main)
+    async with open_world(tmp_path, "good", code, "slow") as world:
+        starting = asyncio.ensure_future(world.workers.start(world.stopping))
+        with pytest.raises(error, match=rf"worker 1 could not start \(exit code {code}\)"):
+            await starting
 
 
-def test_stop_interrupts_slow_startup(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with open_world(tmp_path, "good", "slow") as world:
-            starting = asyncio.ensure_future(world.workers.start(world.stopping))
-            await world.until(lambda: len(world.workers.pids()) == 2)
-            world.stopping.set()
-            assert len(await starting) <= 1
-
-    run(main)
+async def test_stop_interrupts_slow_startup(tmp_path: Path) -> None:
+    async with open_world(tmp_path, "good", "slow") as world:
+        starting = asyncio.ensure_future(world.workers.start(world.stopping))
+        await world.until(lambda: len(world.workers.pids()) == 2)
+        world.stopping.set()
+        assert len(await starting) <= 1
 
 
 @pytest.mark.parametrize("iterations", range(8))
-def test_stop_interrupts_startup_at_any_point(iterations: int, tmp_path: Path) -> None:
-    async def main() -> None:
-        async with open_world(tmp_path, "good", "good") as world:
-            starting = asyncio.ensure_future(world.workers.start(world.stopping))
-            for _ in range(iterations):
-                await asyncio.sleep(0)
-            world.stopping.set()
-            await starting
-
-    run(main)
+async def test_stop_interrupts_startup_at_any_point(iterations: int, tmp_path: Path) -> None:
+    async with open_world(tmp_path, "good", "good") as world:
+        starting = asyncio.ensure_future(world.workers.start(world.stopping))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        world.stopping.set()
+        await starting
 
 
-def test_missing_program_raises(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with open_world(tmp_path, "good", "good") as world:
-            world.program.unlink()
-            with pytest.raises(FileNotFoundError):
-                await world.workers.start(world.stopping)
-
-    run(main)
+async def test_missing_program_raises(tmp_path: Path) -> None:
+    async with open_world(tmp_path, "good", "good") as world:
+        world.program.unlink()
+        with pytest.raises(FileNotFoundError):
+            await world.workers.start(world.stopping)
 
 
 # --- Restarts
 
 
-def test_restarts_only_the_worker_that_exited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_restarts_only_the_worker_that_exited(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-
-    async def main() -> None:
-        async with open_world(tmp_path, "good", "good") as world, supervised(world):
-            first, second = world.workers.pids()
-            for count in range(1, 4):
-                os.kill(world.workers.pids()[0], signal.SIGKILL)
-                await world.until(lambda: len(logged_fields(caplog, "worker restarted")) == count)  # noqa: B023
-            assert world.workers.pids()[1] == second
-            assert world.workers.pids()[0] != first
-            assert (world.start_count(0), world.start_count(1)) == (4, 1)
-
-    run(main)
+    async with open_world(tmp_path, "good", "good") as world, supervised(world):
+        first, second = world.workers.pids()
+        for count in range(1, 4):
+            os.kill(world.workers.pids()[0], signal.SIGKILL)
+            await world.until(lambda: len(logged_fields(caplog, "worker restarted")) == count)  # noqa: B023
+        assert world.workers.pids()[1] == second
+        assert world.workers.pids()[0] != first
+        assert (world.start_count(0), world.start_count(1)) == (4, 1)
     assert logged_fields(caplog, "worker exited; restarting") == [{"worker": 0, "status": "signal 9"}] * 3
     for fields in logged_fields(caplog, "worker restarted"):
         assert fields["worker"] == 0
         assert str(fields["ready_line"]).startswith("ready http=")
 
 
-def test_restarts_workers_that_exit_together(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with open_world(tmp_path, "good", "good") as world, supervised(world):
-            before = set(world.workers.pids())
-            for pid in before:
-                os.kill(pid, signal.SIGKILL)
-            await world.until(lambda: len(set(world.workers.pids()) - before) == 2)
-
-    run(main)
+async def test_restarts_workers_that_exit_together(tmp_path: Path) -> None:
+    async with open_world(tmp_path, "good", "good") as world, supervised(world):
+        before = set(world.workers.pids())
+        for pid in before:
+            os.kill(pid, signal.SIGKILL)
+        await world.until(lambda: len(set(world.workers.pids()) - before) == 2)
 
 
-def test_restarts_ready_worker_while_another_is_starting(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
-        async with open_world(tmp_path, "crash", "slow") as world:
-            starting = asyncio.ensure_future(world.workers.start(world.stopping))
-            await world.until(lambda: len(logged_fields(caplog, "worker exited; restarting")) > 1)
-            world.stopping.set()
-            await starting
-
-    run(main)
+async def test_restarts_ready_worker_while_another_is_starting(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_world(tmp_path, "crash", "slow") as world:
+        starting = asyncio.ensure_future(world.workers.start(world.stopping))
+        await world.until(lambda: len(logged_fields(caplog, "worker exited; restarting")) > 1)
+        world.stopping.set()
+        await starting
 
 
 def test_restart_delay_doubles_up_to_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -289,51 +243,42 @@ def test_restart_delay_doubles_up_to_limit(monkeypatch: pytest.MonkeyPatch) -> N
     assert list(itertools.islice(module._restart_delays_s(), 5)) == [4, 8, 16, 30, 30]
 
 
-def test_retries_failed_restart(tmp_path: Path) -> None:
+async def test_retries_failed_restart(tmp_path: Path) -> None:
     """Restarts are retried even if spawning fails, because the system may be temporarily out of resources."""
-
-    async def main() -> None:
-        async with open_world(tmp_path, "good", "good") as world, supervised(world):
-            first, second = world.workers.pids()
-            world.set_behavior(0, "1")
-            os.kill(first, signal.SIGKILL)
-            await world.until(lambda: world.start_count(0) > 3)
-            world.program.unlink()
-            await world.until(lambda: world.workers.pids() == [second])
-            await asyncio.sleep(0.1)
-            world.set_behavior(0, "good")
-            world.program.symlink_to(sys.executable)
-            await world.until(lambda: len(world.workers.pids()) == 2)
-            assert world.workers.pids()[1] == second
-
-    run(main)
+    async with open_world(tmp_path, "good", "good") as world, supervised(world):
+        first, second = world.workers.pids()
+        world.set_behavior(0, "1")
+        os.kill(first, signal.SIGKILL)
+        await world.until(lambda: world.start_count(0) > 3)
+        world.program.unlink()
+        await world.until(lambda: world.workers.pids() == [second])
+        await asyncio.sleep(0.1)
+        world.set_behavior(0, "good")
+        world.program.symlink_to(sys.executable)
+        await world.until(lambda: len(world.workers.pids()) == 2)
+        assert world.workers.pids()[1] == second
 
 
 # --- Shutdown
 
 
-def test_kills_worker_that_ignores_sigterm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_kills_worker_that_ignores_sigterm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "STOP_GRACE_S", 0.1)
-
-    async def main() -> None:
-        async with open_world(tmp_path, "ignore-sigterm", "good", "ignore-sigterm") as world, supervised(world):
-            assert not await world.workers.stop()
-
-    run(main)
+    async with open_world(tmp_path, "ignore-sigterm", "good", "ignore-sigterm") as world, supervised(world):
+        assert not await world.workers.stop()
 
 
 @pytest.mark.parametrize("when", ["before restart", "during restart"])
-def test_stop_during_restart_leaves_no_process(when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        async with open_world(tmp_path, "good", "good") as world, supervised(world):
-            first = world.workers.pids()[0]
-            world.set_behavior(0, "slow")
-            if when == "before restart":
-                monkeypatch.setattr(module, "RESTART_DELAY_S", TIMEOUT_S)
-            os.kill(first, signal.SIGKILL)
-            if when == "during restart":
-                await world.until(lambda: world.start_count(0) == 2)
-            else:
-                await world.until(lambda: len(world.workers.pids()) == 1)
-
-    run(main)
+async def test_stop_during_restart_leaves_no_process(
+    when: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_world(tmp_path, "good", "good") as world, supervised(world):
+        first = world.workers.pids()[0]
+        world.set_behavior(0, "slow")
+        if when == "before restart":
+            monkeypatch.setattr(module, "RESTART_DELAY_S", TIMEOUT_S)
+        os.kill(first, signal.SIGKILL)
+        if when == "during restart":
+            await world.until(lambda: world.start_count(0) == 2)
+        else:
+            await world.until(lambda: len(world.workers.pids()) == 1)

@@ -2,11 +2,15 @@
 
 import asyncio
 
+import pytest
+
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import AddLearner, Member, Membership, Remove
 from durable_streams_cluster.replica.conf_change import ConfChangeRequest, ConfChangeResult
 from durable_streams_cluster.transport.send_queue import Lane
-from tests.support.virtual_time_node import simulate, start_node
+from tests.support.virtual_time_node import start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 N4, N5 = NodeId("n4"), NodeId("n5")
 
@@ -21,32 +25,25 @@ class UnreachableTransport:
         return False
 
 
-def test_sole_member_processes_queued_changes_without_ticks() -> None:
+async def test_sole_member_processes_queued_changes_without_ticks() -> None:
     """A sole member gets no message or tick that would trigger the next step."""
-
-    async def main() -> None:
-        world = await start_node(transport=UnreachableTransport())
-        results: list[ConfChangeResult] = []
-        requests: list[ConfChangeRequest] = [AddLearner(Member(N4, 4)), Remove(N4), AddLearner(Member(N5, 5))]
-        for request in requests:
-            world.driver.change_membership(request, results.append)
-        await asyncio.sleep(1)
-        assert [result.learners for result in results if isinstance(result, Membership)] == [(N4,), (), (N5,)]
-        assert world.driver.replica.is_leader
-
-    simulate(main)
+    world = await start_node(transport=UnreachableTransport())
+    results: list[ConfChangeResult] = []
+    requests: list[ConfChangeRequest] = [AddLearner(Member(N4, 4)), Remove(N4), AddLearner(Member(N5, 5))]
+    for request in requests:
+        world.driver.change_membership(request, results.append)
+    await asyncio.sleep(1)
+    assert [result.learners for result in results if isinstance(result, Membership)] == [(N4,), (), (N5,)]
+    assert world.driver.replica.is_leader
 
 
-def test_sole_member_is_idle_after_changes_complete() -> None:
-    async def main() -> None:
-        world = await start_node(transport=UnreachableTransport())
-        results: list[ConfChangeResult] = []
-        for request in (AddLearner(Member(N4, 4)), Remove(N4)):
-            world.driver.change_membership(request, results.append)
-        await asyncio.sleep(1)
-        steps = world.metrics.replica_steps
-        await asyncio.sleep(60)
-        assert len(results) == 2
-        assert world.metrics.replica_steps == steps
-
-    simulate(main)
+async def test_sole_member_is_idle_after_changes_complete() -> None:
+    world = await start_node(transport=UnreachableTransport())
+    results: list[ConfChangeResult] = []
+    for request in (AddLearner(Member(N4, 4)), Remove(N4)):
+        world.driver.change_membership(request, results.append)
+    await asyncio.sleep(1)
+    steps = world.metrics.replica_steps
+    await asyncio.sleep(60)
+    assert len(results) == 2
+    assert world.metrics.replica_steps == steps

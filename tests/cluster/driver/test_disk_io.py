@@ -49,32 +49,26 @@ def disk_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "disk"]
 
 
-def test_close_waits_for_queued_work() -> None:
-    async def main() -> None:
-        store, outcomes = FakeKv(), list[Outcome]()
-        disk = make_disk(store, asyncio.get_running_loop())
-        disk.sync(outcomes.append)
-        disk.sync(outcomes.append, then_flush=True)
-        assert disk.close()
-        assert disk.close(), "close should be idempotent"
-        assert store.calls == ["sync", "sync", "flush"]
-        await asyncio.sleep(0)
-        assert outcomes == [None, None]
-
-    asyncio.run(main())
+async def test_close_waits_for_queued_work() -> None:
+    store, outcomes = FakeKv(), list[Outcome]()
+    disk = make_disk(store, asyncio.get_running_loop())
+    disk.sync(outcomes.append)
+    disk.sync(outcomes.append, then_flush=True)
+    assert disk.close()
+    assert disk.close(), "close should be idempotent"
+    assert store.calls == ["sync", "sync", "flush"]
+    await asyncio.sleep(0)
+    assert outcomes == [None, None]
 
 
-def test_sync_failure_is_reported_and_skips_flush() -> None:
-    async def main() -> None:
-        failure = OSError("no disk")
-        store, outcomes = FakeKv(failure), list[Outcome]()
-        disk = make_disk(store, asyncio.get_running_loop())
-        disk.sync(outcomes.append, then_flush=True)
-        assert disk.close()
-        await asyncio.sleep(0)
-        assert (store.calls, outcomes) == (["sync"], [failure])
-
-    asyncio.run(main())
+async def test_sync_failure_is_reported_and_skips_flush() -> None:
+    failure = OSError("no disk")
+    store, outcomes = FakeKv(failure), list[Outcome]()
+    disk = make_disk(store, asyncio.get_running_loop())
+    disk.sync(outcomes.append, then_flush=True)
+    assert disk.close()
+    await asyncio.sleep(0)
+    assert (store.calls, outcomes) == (["sync"], [failure])
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
@@ -101,7 +95,7 @@ def test_close_times_out_on_hung_sync() -> None:
     assert (store.calls, outcomes) == (["sync"], [])
 
 
-def test_close_store_times_out_on_hung_store() -> None:
+async def test_close_store_times_out_on_hung_store() -> None:
     class Hung(FakeKv):
         def close(self) -> None:
             self.started.set()
@@ -109,41 +103,35 @@ def test_close_store_times_out_on_hung_store() -> None:
             if self.failure is not None:
                 raise self.failure
 
-    async def main() -> None:
-        store = Hung()
-        disk = make_disk(store, asyncio.get_running_loop())
-        assert disk.close()
-        store.unblocked.clear()
-        assert not disk.close_store(timeout_s=0.05)
-        (thread,) = (candidate for candidate in threading.enumerate() if candidate.name == "close")
-        assert thread.daemon, "the thread must not block process exit"
-        store.unblocked.set()
-        thread.join(10)
-        assert disk.close_store()
-        store.failure = OSError("no disk")
-        with pytest.raises(OSError, match="no disk"):
-            disk.close_store()
-
-    asyncio.run(main())
+    store = Hung()
+    disk = make_disk(store, asyncio.get_running_loop())
+    assert disk.close()
+    store.unblocked.clear()
+    assert not disk.close_store(timeout_s=0.05)
+    (thread,) = (candidate for candidate in threading.enumerate() if candidate.name == "close")
+    assert thread.daemon, "the thread must not block process exit"
+    store.unblocked.set()
+    thread.join(10)
+    assert disk.close_store()
+    store.failure = OSError("no disk")
+    with pytest.raises(OSError, match="no disk"):
+        disk.close_store()
 
 
-def test_sync_does_not_wait_for_reclaim() -> None:
-    async def main() -> None:
-        store, outcomes = FakeKv(), list[Outcome]()
-        disk = make_disk(store, asyncio.get_running_loop())
-        store.unblocked.clear()
-        reclaimed = asyncio.get_running_loop().create_future()
-        disk.reclaim(reclaimed.set_result)
-        assert await asyncio.to_thread(store.started.wait, 30)
-        flushed = asyncio.get_running_loop().create_future()
-        store.sync = lambda: 0  # type: ignore[method-assign]
-        disk.sync(flushed.set_result, then_flush=True)
-        assert await flushed is None
-        assert store.calls == ["flush"]
-        store.failure = OSError("no")
-        store.unblocked.set()
-        assert await reclaimed is store.failure
-        disk.close()
-        assert outcomes == []
-
-    asyncio.run(main())
+async def test_sync_does_not_wait_for_reclaim() -> None:
+    store, outcomes = FakeKv(), list[Outcome]()
+    disk = make_disk(store, asyncio.get_running_loop())
+    store.unblocked.clear()
+    reclaimed = asyncio.get_running_loop().create_future()
+    disk.reclaim(reclaimed.set_result)
+    assert await asyncio.to_thread(store.started.wait, 30)
+    flushed = asyncio.get_running_loop().create_future()
+    store.sync = lambda: 0  # type: ignore[method-assign]
+    disk.sync(flushed.set_result, then_flush=True)
+    assert await flushed is None
+    assert store.calls == ["flush"]
+    store.failure = OSError("no")
+    store.unblocked.set()
+    assert await reclaimed is store.failure
+    disk.close()
+    assert outcomes == []

@@ -30,6 +30,8 @@ from tests.support.virtual_time_node import (
     stream_exists,
 )
 
+pytestmark = pytest.mark.loop("virtual")
+
 RESERVE = 100 * MIB
 
 
@@ -204,70 +206,59 @@ def test_full_disk_rejects_only_writes_that_consume_space(caplog: pytest.LogCapt
         simulate(main)
 
 
-def test_full_disk_acknowledges_duplicate_batch() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s"))
+async def test_full_disk_acknowledges_duplicate_batch() -> None:
+    world = await start_node()
+    await world.streams.create(create("s"))
 
-        async def batch(epoch: int, seq: int) -> object:
-            return await world.streams.append(Append("s", "text/plain", b"x", False, None, Producer("p", epoch, seq)))
+    async def batch(epoch: int, seq: int) -> object:
+        return await world.streams.append(Append("s", "text/plain", b"x", False, None, Producer("p", epoch, seq)))
 
-        await batch(1, 0)
-        await set_free_space(world, RESERVE - 1)
-        duplicate = await batch(1, 0)
-        assert isinstance(duplicate, Appended)
-        assert duplicate.duplicate
-        assert isinstance(await batch(0, 7), ProducerFenced)
-        for epoch, seq in ((1, 1), (1, 2), (2, 0), (2, 1)):  # A write in flight could close a sequence gap.
-            with pytest.raises(StorageFull):
-                await batch(epoch, seq)
-
-    simulate(main)
+    await batch(1, 0)
+    await set_free_space(world, RESERVE - 1)
+    duplicate = await batch(1, 0)
+    assert isinstance(duplicate, Appended)
+    assert duplicate.duplicate
+    assert isinstance(await batch(0, 7), ProducerFenced)
+    for epoch, seq in ((1, 1), (1, 2), (2, 0), (2, 1)):  # A write in flight could close a sequence gap.
+        with pytest.raises(StorageFull):
+            await batch(epoch, seq)
 
 
-def test_noop_write_stores_nothing_if_stream_is_replaced_in_flight() -> None:
+async def test_noop_write_stores_nothing_if_stream_is_replaced_in_flight() -> None:
     """Regression: a write that was admitted as a no-op was stored, because a delete was applied before it."""
-
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s"))
-        batch = Append("s", "text/plain", b"x", False, None, Producer("p", 0, 0))
-        await world.streams.append(batch)
-        await world.streams.create(create("t"))
-        world.disk.hold = True
-        in_flight = [world.streams.delete(Delete("s")), world.streams.create(create("s"))]
-        in_flight.append(world.streams.delete(Delete("t")))
-        world.driver.admission._space.record_measurement(make_space(RESERVE - 1))
-        refused = [world.streams.append(batch), world.streams.create(create("t"))]
-        world.disk.release()
-        assert [type(await future) for future in in_flight] == [Deleted, Created, Deleted]
-        for future in refused:
-            with pytest.raises(StorageFull, match="nothing was stored"):
-                await future
-        assert await content(world, "s") == b""
-        assert not await stream_exists(world, "t")
-
-    simulate(main)
+    world = await start_node()
+    await world.streams.create(create("s"))
+    batch = Append("s", "text/plain", b"x", False, None, Producer("p", 0, 0))
+    await world.streams.append(batch)
+    await world.streams.create(create("t"))
+    world.disk.hold = True
+    in_flight = [world.streams.delete(Delete("s")), world.streams.create(create("s"))]
+    in_flight.append(world.streams.delete(Delete("t")))
+    world.driver.admission._space.record_measurement(make_space(RESERVE - 1))
+    refused = [world.streams.append(batch), world.streams.create(create("t"))]
+    world.disk.release()
+    assert [type(await future) for future in in_flight] == [Deleted, Created, Deleted]
+    for future in refused:
+        with pytest.raises(StorageFull, match="nothing was stored"):
+            await future
+    assert await content(world, "s") == b""
+    assert not await stream_exists(world, "t")
 
 
-def test_rejects_noop_writes_before_they_fill_the_disk() -> None:
+async def test_rejects_noop_writes_before_they_fill_the_disk() -> None:
     """A duplicate batch stores nothing, but each copy becomes a log entry with the full body."""
-
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s"))
-        batch = Append("s", "text/plain", b"x" * MIB, False, None, Producer("p", 0, 0))
-        assert isinstance(await world.streams.append(batch), Appended)
-        await set_free_space(world, RESERVE // 2 + MIB)
-        with pytest.raises(StorageFull):
-            await world.streams.append(batch)
-        with pytest.raises(StorageFull):
-            await world.streams.create(replace(create("s"), body=b"x" * MIB))
-        assert isinstance(await world.streams.create(create("s")), Created), "a create without a body should fit"
-        await set_free_space(world, RESERVE // 2 + 3 * MIB)
-        assert isinstance(await world.streams.append(batch), Appended)
-
-    simulate(main)
+    world = await start_node()
+    await world.streams.create(create("s"))
+    batch = Append("s", "text/plain", b"x" * MIB, False, None, Producer("p", 0, 0))
+    assert isinstance(await world.streams.append(batch), Appended)
+    await set_free_space(world, RESERVE // 2 + MIB)
+    with pytest.raises(StorageFull):
+        await world.streams.append(batch)
+    with pytest.raises(StorageFull):
+        await world.streams.create(replace(create("s"), body=b"x" * MIB))
+    assert isinstance(await world.streams.create(create("s")), Created), "a create without a body should fit"
+    await set_free_space(world, RESERVE // 2 + 3 * MIB)
+    assert isinstance(await world.streams.append(batch), Appended)
 
 
 def test_accepts_appends_after_space_is_freed(caplog: pytest.LogCaptureFixture) -> None:
@@ -285,69 +276,54 @@ def test_accepts_appends_after_space_is_freed(caplog: pytest.LogCaptureFixture) 
         simulate(main)
 
 
-def test_inflight_bytes_count_twice() -> None:
-    async def main() -> None:
-        world = await start_node(limits=Limits(max_inflight_bytes=64 * MIB))
+async def test_inflight_bytes_count_twice() -> None:
+    world = await start_node(limits=Limits(max_inflight_bytes=64 * MIB))
+    await world.streams.create(create("s"))
+    await set_free_space(world, RESERVE + 5 * MIB)
+    world.disk.hold = True
+    first = asyncio.ensure_future(world.streams.append(append("s", b"x" * MIB)))
+    await settle()
+    with pytest.raises(StorageFull):
+        await world.streams.append(append("s", b"x" * 2 * MIB))
+    world.disk.release()
+    assert isinstance(await first, Appended)
+
+
+async def test_measures_free_space_before_serving() -> None:
+    kv = StallingKv()
+    kv.space = make_space(1)
+    world = await start_node(kv)
+    with pytest.raises(StorageFull):
         await world.streams.create(create("s"))
-        await set_free_space(world, RESERVE + 5 * MIB)
-        world.disk.hold = True
-        first = asyncio.ensure_future(world.streams.append(append("s", b"x" * MIB)))
-        await settle()
-        with pytest.raises(StorageFull):
-            await world.streams.append(append("s", b"x" * 2 * MIB))
-        world.disk.release()
-        assert isinstance(await first, Appended)
-
-    simulate(main)
 
 
-def test_measures_free_space_before_serving() -> None:
-    async def main() -> None:
-        kv = StallingKv()
-        kv.space = make_space(1)
-        world = await start_node(kv)
-        with pytest.raises(StorageFull):
-            await world.streams.create(create("s"))
-
-    simulate(main)
-
-
-def test_full_disk_returns_507_with_remedy() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s"))
-        await set_free_space(world, RESERVE - 1)
-        for request in ("POST /v1/stream/s", "PUT /v1/stream/new"):
-            exchange = parse(f"{request}\nContent-Type: text/plain\n\nx")
-            exchange.start(world.app)
-            await exchange.finish()
-            assert (exchange.status, exchange.header(b"retry-after")) == (507, b"5")
-            error = json.loads(exchange.body)["error"]
-            assert error["code"] == "storage_full"
-            assert "delete streams" in error["message"]
-
-    simulate(main)
+async def test_full_disk_returns_507_with_remedy() -> None:
+    world = await start_node()
+    await world.streams.create(create("s"))
+    await set_free_space(world, RESERVE - 1)
+    for request in ("POST /v1/stream/s", "PUT /v1/stream/new"):
+        exchange = parse(f"{request}\nContent-Type: text/plain\n\nx")
+        exchange.start(world.app)
+        await exchange.finish()
+        assert (exchange.status, exchange.header(b"retry-after")) == (507, b"5")
+        error = json.loads(exchange.body)["error"]
+        assert error["code"] == "storage_full"
+        assert "delete streams" in error["message"]
 
 
-def test_failed_health_check_stops_node() -> None:
-    async def main() -> None:
-        world = await start_node()
-        world.disk.failure = StorageError("compaction failed in 000012.sst")
-        world.driver._ready_loop.check_disk()
-        world.driver._ready_loop.check_disk()  # Ignored, because a check is in flight.
-        await settle()
-        assert world.fatal == [world.disk.failure]
-
-    simulate(main)
+async def test_failed_health_check_stops_node() -> None:
+    world = await start_node()
+    world.disk.failure = StorageError("compaction failed in 000012.sst")
+    world.driver._ready_loop.check_disk()
+    world.driver._ready_loop.check_disk()  # Ignored, because a check is in flight.
+    await settle()
+    assert world.fatal == [world.disk.failure]
 
 
-def test_write_stall_triggers_flush() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s"))
-        world.kv.stalls, world.kv.flushable = 3, True
-        before = world.disk.flushes
-        assert isinstance(await world.streams.append(append("s")), Appended)
-        assert world.disk.flushes - before >= 3
-
-    simulate(main)
+async def test_write_stall_triggers_flush() -> None:
+    world = await start_node()
+    await world.streams.create(create("s"))
+    world.kv.stalls, world.kv.flushable = 3, True
+    before = world.disk.flushes
+    assert isinstance(await world.streams.append(append("s")), Appended)
+    assert world.disk.flushes - before >= 3

@@ -27,6 +27,8 @@ from durable_streams_cluster.streams.commands import Delete
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, FakeFollowers, start_leader
 from tests.support.virtual_time_node import append, create, settle, simulate
 
+pytestmark = pytest.mark.loop("virtual")
+
 RESERVE = 100 * MIB
 
 
@@ -52,76 +54,64 @@ def transferees(followers: FakeFollowers) -> list[NodeId]:
 
 
 @pytest.mark.parametrize(("free", "checks"), [(124, LOW_DISK_CHECKS), (100, LOW_DISK_CHECKS), (99, 1), (10, 1)])
-def test_low_disk_leader_transfers_to_healthy_voter(free: int, checks: int) -> None:
-    async def main() -> None:
-        driver, followers = await start_leader()
-        monitor = make_monitor(driver)
-        followers.disk_pressure = {FIRST_PEER: DiskPressure.MODERATE, SECOND_PEER: DiskPressure.NORMAL}
-        await set_free_space(driver, free)
-        await run_checks(monitor, checks - 1)
-        assert not followers.transferees, "followers on the same disk may not have reported low space yet"
-        await run_checks(monitor, 1)
-        assert transferees(followers) == [SECOND_PEER]
-        driver.close()
-
-    simulate(main)
+async def test_low_disk_leader_transfers_to_healthy_voter(free: int, checks: int) -> None:
+    driver, followers = await start_leader()
+    monitor = make_monitor(driver)
+    followers.disk_pressure = {FIRST_PEER: DiskPressure.MODERATE, SECOND_PEER: DiskPressure.NORMAL}
+    await set_free_space(driver, free)
+    await run_checks(monitor, checks - 1)
+    assert not followers.transferees, "followers on the same disk may not have reported low space yet"
+    await run_checks(monitor, 1)
+    assert transferees(followers) == [SECOND_PEER]
+    driver.close()
 
 
-def test_no_transfer_without_healthier_voter() -> None:
-    async def main() -> None:
-        driver, followers = await start_leader()
-        monitor = make_monitor(driver)
-        await set_free_space(driver, 125)
-        await run_checks(monitor)
-        assert not followers.transferees, "the leader's own disk is healthy"
-        followers.disk_pressure = {FIRST_PEER: DiskPressure.MODERATE, SECOND_PEER: DiskPressure.HIGH}
-        await set_free_space(driver, 99)
-        await run_checks(monitor)
-        assert not followers.transferees
-        driver.close()
-
-    simulate(main)
+async def test_no_transfer_without_healthier_voter() -> None:
+    driver, followers = await start_leader()
+    monitor = make_monitor(driver)
+    await set_free_space(driver, 125)
+    await run_checks(monitor)
+    assert not followers.transferees, "the leader's own disk is healthy"
+    followers.disk_pressure = {FIRST_PEER: DiskPressure.MODERATE, SECOND_PEER: DiskPressure.HIGH}
+    await set_free_space(driver, 99)
+    await run_checks(monitor)
+    assert not followers.transferees
+    driver.close()
 
 
-def test_low_disk_transfer_is_retried_only_after_cooldown() -> None:
-    async def main() -> None:
-        driver, followers = await start_leader()
-        monitor = make_monitor(driver)
-        await set_free_space(driver, 99)
-        await run_checks(monitor)
-        await asyncio.sleep(10)  # The transferee never campaigns.
-        followers.transferees.clear()
-        await run_checks(monitor, 3 * LOW_DISK_CHECKS)
-        assert not followers.transferees
-        await asyncio.sleep(COOLDOWN_MS / 1000)
-        await run_checks(monitor)
-        assert followers.transferees
-        driver.close()
-
-    simulate(main)
+async def test_low_disk_transfer_is_retried_only_after_cooldown() -> None:
+    driver, followers = await start_leader()
+    monitor = make_monitor(driver)
+    await set_free_space(driver, 99)
+    await run_checks(monitor)
+    await asyncio.sleep(10)  # The transferee never campaigns.
+    followers.transferees.clear()
+    await run_checks(monitor, 3 * LOW_DISK_CHECKS)
+    assert not followers.transferees
+    await asyncio.sleep(COOLDOWN_MS / 1000)
+    await run_checks(monitor)
+    assert followers.transferees
+    driver.close()
 
 
-def test_full_follower_still_forwards_writes() -> None:
-    async def main() -> None:
-        driver, followers = await start_leader()
-        await set_free_space(driver, 10)
-        with pytest.raises(StorageFull):
-            driver.group.propose(create("s"), 1)
-        term = driver.replica.core.term
-        followers.deliver(SECOND_PEER, Heartbeat(Term(term + 1), Index(0), 0))
-        await settle()
+async def test_full_follower_still_forwards_writes() -> None:
+    driver, followers = await start_leader()
+    await set_free_space(driver, 10)
+    with pytest.raises(StorageFull):
         driver.group.propose(create("s"), 1)
-        await settle()
-        batches = [
-            message for to, message in followers.received if to == SECOND_PEER and isinstance(message, ForwardedBatch)
-        ]
-        assert [proposal.command for message in batches for proposal in message.proposals] == [create("s")]
-        monitor = make_monitor(driver)
-        await run_checks(monitor)
-        assert not followers.transferees, "a follower should not start a transfer"
-        driver.close()
-
-    simulate(main)
+    term = driver.replica.core.term
+    followers.deliver(SECOND_PEER, Heartbeat(Term(term + 1), Index(0), 0))
+    await settle()
+    driver.group.propose(create("s"), 1)
+    await settle()
+    batches = [
+        message for to, message in followers.received if to == SECOND_PEER and isinstance(message, ForwardedBatch)
+    ]
+    assert [proposal.command for message in batches for proposal in message.proposals] == [create("s")]
+    monitor = make_monitor(driver)
+    await run_checks(monitor)
+    assert not followers.transferees, "a follower should not start a transfer"
+    driver.close()
 
 
 def test_rejects_appends_when_quorum_is_low_on_space(caplog: pytest.LogCaptureFixture) -> None:

@@ -13,24 +13,23 @@ from durable_streams_cluster.streams.commands import Append, Command, Compact, C
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_cluster.transport.broadcast import Broadcaster
-from tests.support.virtual_time_node import append, create, simulate, start_node
+from tests.support.virtual_time_node import append, create, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 LIMITS = Limits()
 CONTENT_TYPE = "t" * LIMITS.max_content_type_bytes
 LARGE_NUMBER = 2**53
 
 
-def test_rejects_oversized_command_and_keeps_serving() -> None:
-    async def main() -> None:
-        world = await start_node()
-        command = Compact("s", 1, 0, (CompactedRecord(1, bytes(MIB)),) * 72)
-        with pytest.raises(BadRequest) as raised:
-            world.driver.group.propose(command, 1)
-        assert raised.value.code == TOO_LARGE
-        assert world.driver.admission.pending_writes == 0
-        assert isinstance(await world.streams.create(create("s")), Created)
-
-    simulate(main)
+async def test_rejects_oversized_command_and_keeps_serving() -> None:
+    world = await start_node()
+    command = Compact("s", 1, 0, (CompactedRecord(1, bytes(MIB)),) * 72)
+    with pytest.raises(BadRequest) as raised:
+        world.driver.group.propose(command, 1)
+    assert raised.value.code == TOO_LARGE
+    assert world.driver.admission.pending_writes == 0
+    assert isinstance(await world.streams.create(create("s")), Created)
 
 
 @pytest.mark.parametrize(
@@ -68,14 +67,11 @@ def test_splits_read_index_request_with_many_paths() -> None:
     assert [barrier.token for barriers in requests.values() for barrier in barriers] == tokens
 
 
-def test_broadcast_batches_fit_raft_lane() -> None:
-    async def main() -> None:
-        sent = list[bytes]()
-        broadcaster = Broadcaster(sent.append)
-        broadcaster.publish(None, "large", bytes(3 * MIB))
-        for _ in range(3_000):
-            broadcaster.publish(None, "t" * 1024, b"")
-        await asyncio.sleep(1)
-        assert 0 < max(map(len, sent)) <= PeerLimits().raft_payload_bytes
-
-    simulate(main)
+async def test_broadcast_batches_fit_raft_lane() -> None:
+    sent = list[bytes]()
+    broadcaster = Broadcaster(sent.append)
+    broadcaster.publish(None, "large", bytes(3 * MIB))
+    for _ in range(3_000):
+        broadcaster.publish(None, "t" * 1024, b"")
+    await asyncio.sleep(1)
+    assert 0 < max(map(len, sent)) <= PeerLimits().raft_payload_bytes

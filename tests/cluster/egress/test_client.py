@@ -10,7 +10,8 @@ import pytest
 from durable_streams_cluster.egress import client
 from durable_streams_cluster.egress.allowlist import Target
 from durable_streams_cluster.egress.client import HttpUpstreamClient, UpstreamError, UpstreamResponse, UpstreamTimeout
-from tests.cluster.http_server.harness import async_test
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 SendRequest = Callable[[], Awaitable[UpstreamResponse]]
@@ -67,7 +68,6 @@ async def read_body(response: UpstreamResponse) -> bytes:
         response.close()
 
 
-@async_test
 async def test_sends_no_extra_headers_or_cookies() -> None:
     heads: list[bytes] = []
 
@@ -99,14 +99,12 @@ BODIES = {
 }
 
 
-@async_test
 async def test_decodes_all_body_framings() -> None:
     for body, raw_response in BODIES.items():
         async with serving(respond_with(raw_response)) as send_request:
             assert await read_body(await send_request()) == body
 
 
-@async_test
 async def test_raises_for_truncated_or_malformed_body() -> None:
     for raw_response in (
         CHUNKED + b"3\r\nabc\r\n",
@@ -119,7 +117,6 @@ async def test_raises_for_truncated_or_malformed_body() -> None:
                 await read_body(await send_request())
 
 
-@async_test
 async def test_reports_content_encoding_only_if_body_is_still_encoded() -> None:
     for coding, sent, body in (
         (b"gzip", gzip.compress(b"x"), b"x"),
@@ -134,7 +131,6 @@ async def test_reports_content_encoding_only_if_body_is_still_encoded() -> None:
             assert (response.headers, await read_body(response)) == (headers if body == sent else [], body)
 
 
-@async_test
 async def test_accepts_long_and_numerous_headers() -> None:
     for lines in ([b"x-a: " + b"x" * 20_000], [b"x-%d: a" % number for number in range(400)]):
         async with serving(respond_with(OK + b"\r\n".join(lines) + b"\r\n\r\nok")) as send_request:
@@ -142,7 +138,6 @@ async def test_accepts_long_and_numerous_headers() -> None:
             assert (len(response.headers), await read_body(response)) == (len(lines), b"ok")
 
 
-@async_test
 async def test_decompresses_bomb_in_bounded_chunks() -> None:
     bomb = gzip.compress(bytes(16 << 20))
     async with serving(respond_with(OK + b"content-encoding: gzip\r\n\r\n" + bomb)) as send_request:
@@ -151,7 +146,6 @@ async def test_decompresses_bomb_in_bounded_chunks() -> None:
     assert max(sizes) <= 1 << 20
 
 
-@async_test
 async def test_rejects_response_that_cannot_be_relayed() -> None:
     for head, reason in (
         (OK + b"transfer-encoding: gzip, chunked\r\n", "unsupported coding"),
@@ -164,7 +158,7 @@ async def test_rejects_response_that_cannot_be_relayed() -> None:
                 await send_request()
 
 
-def test_raises_for_late_malformed_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_raises_for_late_malformed_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: after a malformed chunk, aiohttp closed the connection without waking the reader."""
     monkeypatch.setattr(client, "READ_TIMEOUT_S", 1.0)
 
@@ -175,16 +169,11 @@ def test_raises_for_late_malformed_chunk(monkeypatch: pytest.MonkeyPatch) -> Non
         writer.write(b"<html>an error</html>")
         await reader.read()
 
-    @async_test
-    async def test() -> None:
-        async with serving(serve) as send_request:
-            with pytest.raises(UpstreamError):
-                await read_body(await send_request())
-
-    test()
+    async with serving(serve) as send_request:
+        with pytest.raises(UpstreamError):
+            await read_body(await send_request())
 
 
-@async_test
 async def test_invalid_response_error_names_host() -> None:
     for raw_response in (b"", b"nonsense\r\n\r\n", OK + b"x: " + b"y" * 100_000 + b"\r\n\r\n"):
         async with serving(respond_with(raw_response)) as send_request:
@@ -192,20 +181,14 @@ async def test_invalid_response_error_names_host() -> None:
                 await send_request()
 
 
-def test_times_out_on_idle_server(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_times_out_on_idle_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "READ_TIMEOUT_S", 0.1)
-
-    @async_test
-    async def test() -> None:
-        for raw_response in (b"", CHUNKED + b"1\r\na\r\n"):
-            async with serving(respond_with(raw_response, closes=False)) as send_request:
-                with pytest.raises(UpstreamTimeout):
-                    await read_body(await send_request())
-
-    test()
+    for raw_response in (b"", CHUNKED + b"1\r\na\r\n"):
+        async with serving(respond_with(raw_response, closes=False)) as send_request:
+            with pytest.raises(UpstreamTimeout):
+                await read_body(await send_request())
 
 
-@async_test
 async def test_wildcard_host_cannot_resolve_to_private_address() -> None:
     async with serving(respond_with(OK + b"\r\n"), allow_private=False) as send_request:
         with pytest.raises(UpstreamError, match="not on the public internet"):

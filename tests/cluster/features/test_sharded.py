@@ -34,7 +34,9 @@ from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.support import asgi
 from tests.support.http_stack import http_app
 from tests.support.sharded import Deployment, ShardNode, running_shards
-from tests.support.virtual_time_node import World, append, create, simulate
+from tests.support.virtual_time_node import World, append, create
+
+pytestmark = pytest.mark.loop("virtual")
 
 CONFIG = Config.from_arguments(
     {
@@ -103,105 +105,87 @@ def document_on(deployment: Deployment, shard: int) -> tuple[Document, str]:
     return document, f"/v1/yjs/notes/docs/{document.name}"
 
 
-def test_wrong_shard_answers_503_instead_of_404() -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            node, path = deployment.shards[0], deployment.path_on(1)
-            with pytest.raises(WrongShard):
-                await node.local.append(append(path))
-            app = http_app(node.local, node.world.limits, node.world.clock, node.world.metrics)
-            for method in ("GET", "HEAD", "PUT", "DELETE"):
-                exchange = asgi.parse(f"{method} /v1/stream/{path}\n\n")
-                exchange.start(app)
-                await exchange.finish()
-                assert (exchange.status, exchange.header(b"retry-after")) == (503, b"1")
-
-    simulate(main)
+async def test_wrong_shard_answers_503_instead_of_404() -> None:
+    async with running_shards(2) as deployment:
+        node, path = deployment.shards[0], deployment.path_on(1)
+        with pytest.raises(WrongShard):
+            await node.local.append(append(path))
+        app = http_app(node.local, node.world.limits, node.world.clock, node.world.metrics)
+        for method in ("GET", "HEAD", "PUT", "DELETE"):
+            exchange = asgi.parse(f"{method} /v1/stream/{path}\n\n")
+            exchange.start(app)
+            await exchange.finish()
+            assert (exchange.status, exchange.header(b"retry-after")) == (503, b"1")
 
 
-def test_yjs_document_is_compacted_on_its_shard() -> None:
-    async def main() -> None:
-        async with running_features() as (deployment, nodes):
-            document, url = document_on(deployment, 1)
-            assert (await nodes[0].request(f"PUT {url}")).status == 201
-            writer = Writer(1, updates := list[bytes]())
-            for _ in range(60):
-                writer.text.insert(0, "x" * 50)
-                assert (await nodes[0].request(f"POST {url}", lib0.frame(updates[-1]))).status == 204
-            await asyncio.sleep(60)
-            stream = deployment.shards[1].local.expiry.lookup_local(document.log_path)
-            assert isinstance(stream, tuple)
-            assert stream[1].compacted_prefix is not None
-            reader = Writer(2, [])
-            reader.apply(lib0.split((await nodes[2].request(f"GET {url}?offset=-1")).body))
-            assert contents(reader.doc) == contents(writer.doc)
-
-    simulate(main)
+async def test_yjs_document_is_compacted_on_its_shard() -> None:
+    async with running_features() as (deployment, nodes):
+        document, url = document_on(deployment, 1)
+        assert (await nodes[0].request(f"PUT {url}")).status == 201
+        writer = Writer(1, updates := list[bytes]())
+        for _ in range(60):
+            writer.text.insert(0, "x" * 50)
+            assert (await nodes[0].request(f"POST {url}", lib0.frame(updates[-1]))).status == 204
+        await asyncio.sleep(60)
+        stream = deployment.shards[1].local.expiry.lookup_local(document.log_path)
+        assert isinstance(stream, tuple)
+        assert stream[1].compacted_prefix is not None
+        reader = Writer(2, [])
+        reader.apply(lib0.split((await nodes[2].request(f"GET {url}?offset=-1")).body))
+        assert contents(reader.doc) == contents(writer.doc)
 
 
-def test_yjs_awareness_reaches_nodes_of_all_shards() -> None:
-    async def main() -> None:
-        async with running_features() as (deployment, nodes):
-            _, url = document_on(deployment, 1)
-            await nodes[0].request(f"PUT {url}")
-            assert (await nodes[0].request(f"POST {url}?awareness=default", b"\1a")).status == 204
-            await asyncio.sleep(1)
-            for node in nodes:
-                assert (await node.request(f"GET {url}?awareness=default&offset=-1")).body == b"\1a"
-
-    simulate(main)
+async def test_yjs_awareness_reaches_nodes_of_all_shards() -> None:
+    async with running_features() as (deployment, nodes):
+        _, url = document_on(deployment, 1)
+        await nodes[0].request(f"PUT {url}")
+        assert (await nodes[0].request(f"POST {url}?awareness=default", b"\1a")).status == 204
+        await asyncio.sleep(1)
+        for node in nodes:
+            assert (await node.request(f"GET {url}?awareness=default&offset=-1")).body == b"\1a"
 
 
-def test_yjs_markers_need_only_the_shard_of_their_document() -> None:
-    async def main() -> None:
-        async with running_features() as (deployment, nodes):
-            document, url = document_on(deployment, 1)
-            deployment.cut(2)
-            await nodes[0].request(f"PUT {url}")
-            for name in "abcdef":
-                assert (await nodes[0].request(f"PUT {url}?awareness={name}")).status == 201
-            view = deployment.shards[1].group.view
-            assert len(view.paths(document.awareness_prefix, "", 10)) == 6
-            assert (await nodes[0].request(f"DELETE {url}")).status == 204
-            assert not view.paths(document.log_path, "", 10)
-
-    simulate(main)
+async def test_yjs_markers_need_only_the_shard_of_their_document() -> None:
+    async with running_features() as (deployment, nodes):
+        document, url = document_on(deployment, 1)
+        deployment.cut(2)
+        await nodes[0].request(f"PUT {url}")
+        for name in "abcdef":
+            assert (await nodes[0].request(f"PUT {url}?awareness={name}")).status == 201
+        view = deployment.shards[1].group.view
+        assert len(view.paths(document.awareness_prefix, "", 10)) == 6
+        assert (await nodes[0].request(f"DELETE {url}")).status == 204
+        assert not view.paths(document.log_path, "", 10)
 
 
-def test_state_is_validated_compacted_and_materialized() -> None:
-    async def main() -> None:
-        async with running_features() as (deployment, nodes):
-            path = deployment.path_on(1, "rooms/room")
-            url = f"/v1/stream/{path}"
-            await nodes[0].request(f"PUT {url}", content_type=JSON)
-            assert (await nodes[0].request(f"POST {url}", b'{"not":"an event"}', JSON)).status == 400
-            for number in range(40):
-                event = build_change("upsert", "t", "key", {"n": number, "x": "x" * 50})
-                await nodes[0].request(f"POST {url}", json.dumps(event).encode(), JSON)
-            await asyncio.sleep(61)
-            for scan in nodes[1].features.leader_tasks.values():
-                await scan()
-            await asyncio.sleep(1)
-            assert len(json.loads((await nodes[2].request(f"GET {url}?offset=-1")).body)) == 2
-            (row,) = json.loads((await nodes[2].request(f"GET {url}?view=state")).body)
-            assert row["value"]["n"] == 39
-
-    simulate(main)
+async def test_state_is_validated_compacted_and_materialized() -> None:
+    async with running_features() as (deployment, nodes):
+        path = deployment.path_on(1, "rooms/room")
+        url = f"/v1/stream/{path}"
+        await nodes[0].request(f"PUT {url}", content_type=JSON)
+        assert (await nodes[0].request(f"POST {url}", b'{"not":"an event"}', JSON)).status == 400
+        for number in range(40):
+            event = build_change("upsert", "t", "key", {"n": number, "x": "x" * 50})
+            await nodes[0].request(f"POST {url}", json.dumps(event).encode(), JSON)
+        await asyncio.sleep(61)
+        for scan in nodes[1].features.leader_tasks.values():
+            await scan()
+        await asyncio.sleep(1)
+        assert len(json.loads((await nodes[2].request(f"GET {url}?offset=-1")).body)) == 2
+        (row,) = json.loads((await nodes[2].request(f"GET {url}?view=state")).body)
+        assert row["value"]["n"] == 39
 
 
-def test_state_views_of_an_unreachable_shard_do_not_delay_other_views() -> None:
-    async def main() -> None:
-        async with running_features() as (deployment, nodes):
-            healthy, unreachable = (f"/v1/stream/{deployment.path_on(shard, 'rooms/room')}" for shard in (1, 2))
-            await nodes[0].request(f"PUT {healthy}", content_type=JSON)
-            deployment.cut(2)
-            waiting = [asyncio.create_task(nodes[0].request(f"GET {unreachable}?view=state")) for _ in range(4)]
-            await asyncio.sleep(1)
-            assert (await nodes[0].request(f"GET {healthy}?view=state")).status == 200
-            assert not any(task.done() for task in waiting)
-            assert {(await task).status for task in waiting} == {503}
-
-    simulate(main)
+async def test_state_views_of_an_unreachable_shard_do_not_delay_other_views() -> None:
+    async with running_features() as (deployment, nodes):
+        healthy, unreachable = (f"/v1/stream/{deployment.path_on(shard, 'rooms/room')}" for shard in (1, 2))
+        await nodes[0].request(f"PUT {healthy}", content_type=JSON)
+        deployment.cut(2)
+        waiting = [asyncio.create_task(nodes[0].request(f"GET {unreachable}?view=state")) for _ in range(4)]
+        await asyncio.sleep(1)
+        assert (await nodes[0].request(f"GET {healthy}?view=state")).status == 200
+        assert not any(task.done() for task in waiting)
+        assert {(await task).status for task in waiting} == {503}
 
 
 def proxy_on(node: ShardNode, *responses: FakeResponse) -> ProxyProcess:
@@ -209,47 +193,39 @@ def proxy_on(node: ShardNode, *responses: FakeResponse) -> ProxyProcess:
     return ProxyProcess(cast("World", world), *responses)
 
 
-def test_proxy_response_of_dead_recorder_ends_with_error() -> None:
-    async def main() -> None:
-        async with running_shards(3) as deployment:
-            recorder = proxy_on(deployment.shards[0], *(FakeResponse().emit(b"some") for _ in range(8)))
-            urls = [await recorder.create_response() for _ in range(8)]
-            response_ids = [url.partition("?")[0].rpartition("/")[2] for url in urls]
-            body_shards = [deployment.slots.shard_of(body_path(response_id)) for response_id in response_ids]
-            assert len(set(body_shards)) > 1
-            assert [
-                deployment.slots.shard_of(metadata_path(response_id)) for response_id in response_ids
-            ] == body_shards
-            reader = proxy_on(deployment.shards[1])
+async def test_proxy_response_of_dead_recorder_ends_with_error() -> None:
+    async with running_shards(3) as deployment:
+        recorder = proxy_on(deployment.shards[0], *(FakeResponse().emit(b"some") for _ in range(8)))
+        urls = [await recorder.create_response() for _ in range(8)]
+        response_ids = [url.partition("?")[0].rpartition("/")[2] for url in urls]
+        body_shards = [deployment.slots.shard_of(body_path(response_id)) for response_id in response_ids]
+        assert len(set(body_shards)) > 1
+        assert [deployment.slots.shard_of(metadata_path(response_id)) for response_id in response_ids] == body_shards
+        reader = proxy_on(deployment.shards[1])
 
-            async def outcomes() -> set[tuple[bytes, bytes | None]]:
-                exchanges = [await reader.request(f"GET {url}") for url in urls]
-                return {(exchange.body, exchange.header(b"upstream-outcome")) for exchange in exchanges}
+        async def outcomes() -> set[tuple[bytes, bytes | None]]:
+            exchanges = [await reader.request(f"GET {url}") for url in urls]
+            return {(exchange.body, exchange.header(b"upstream-outcome")) for exchange in exchanges}
 
-            await asyncio.sleep(30)
-            assert await outcomes() == {(b"some", None)}, "heartbeats keep the leases alive"
-            await recorder.kill()
-            await asyncio.sleep(10)
-            assert await outcomes() == {(b"some", b"error")}
-
-    simulate(main)
+        await asyncio.sleep(30)
+        assert await outcomes() == {(b"some", None)}, "heartbeats keep the leases alive"
+        await recorder.kill()
+        await asyncio.sleep(10)
+        assert await outcomes() == {(b"some", b"error")}
 
 
-def test_writer_lease_expires_when_its_writer_is_cut_off() -> None:
-    async def main() -> None:
-        async with running_shards(3) as deployment:
-            writer, path = deployment.shards[0].router, deployment.path_on(1)
-            await writer.create(replace(create(path), lease=LeaseTerms(3000, b"end")))
-            for _ in range(10):
-                await asyncio.sleep(1)
-                assert await writer.renew_lease(RenewLease(path)) == LeaseRenewed(3000)
-            deployment.cut(0)
-            await asyncio.sleep(10)
-            page = await deployment.shards[2].router.read(path, OffsetSentinel.START)
-            assert isinstance(page, Page)
-            assert (page.content, page.closed) == (b"end", True)
-            deployment.heal(0)
-            await asyncio.sleep(30)
-            assert isinstance(await writer.renew_lease(RenewLease(path)), LeaseExpired)
-
-    simulate(main)
+async def test_writer_lease_expires_when_its_writer_is_cut_off() -> None:
+    async with running_shards(3) as deployment:
+        writer, path = deployment.shards[0].router, deployment.path_on(1)
+        await writer.create(replace(create(path), lease=LeaseTerms(3000, b"end")))
+        for _ in range(10):
+            await asyncio.sleep(1)
+            assert await writer.renew_lease(RenewLease(path)) == LeaseRenewed(3000)
+        deployment.cut(0)
+        await asyncio.sleep(10)
+        page = await deployment.shards[2].router.read(path, OffsetSentinel.START)
+        assert isinstance(page, Page)
+        assert (page.content, page.closed) == (b"end", True)
+        deployment.heal(0)
+        await asyncio.sleep(30)
+        assert isinstance(await writer.renew_lease(RenewLease(path)), LeaseExpired)

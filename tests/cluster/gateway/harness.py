@@ -2,36 +2,34 @@
 
 import asyncio
 import gc
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.readers import LiveReader
-from tests.support.virtual_time_node import settle, simulate, start_node
+from tests.support.virtual_time_node import settle, start_node
 
 
-def run_with_gateway(script: Callable[[GatewayFixture], Awaitable[None]], limits: Limits | None = None) -> None:
+@asynccontextmanager
+async def running_gateway(limits: Limits | None = None) -> AsyncIterator[GatewayFixture]:
     """Run a script against a gateway, then check that nothing leaked and no exception went unhandled."""
-
-    async def main() -> None:
-        unhandled: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
-        gateway = GatewayFixture(await start_node(), limits)
-        await create(gateway)
-        await settle()
-        await script(gateway)
-        await gateway.aclose()
-        await settle()
-        streams = gateway.client
-        assert streams.tailers._size == sum(tailer.cache.size for tailer in streams.tailers._tailers.values())
-        assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
-        assert (streams._reads._inflight, streams._reads._queued, gateway.node.open_calls) == ({}, {}, [])
-        gc.collect()
-        assert unhandled == []
-
-    simulate(main)
+    unhandled: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
+    gateway = GatewayFixture(await start_node(), limits)
+    await create(gateway)
+    await settle()
+    yield gateway
+    await gateway.aclose()
+    await settle()
+    streams = gateway.client
+    assert streams.tailers._size == sum(tailer.cache.size for tailer in streams.tailers._tailers.values())
+    assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
+    assert (streams._reads._inflight, streams._reads._queued, gateway.node.open_calls) == ({}, {}, [])
+    gc.collect()
+    assert unhandled == []
 
 
 async def create(gateway: GatewayFixture, path: str = "s", ttl_s: int | None = None) -> None:

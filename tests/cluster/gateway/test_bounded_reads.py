@@ -12,7 +12,9 @@ from durable_streams_client import NOW, BadRequestError, Client, Page, Retention
 from durable_streams_cluster.common.limits import Limits
 from tests.client.fake_transport import make_client
 from tests.cluster.gateway.fake_channel import GatewayFixture, make_stub, make_transport
-from tests.support.virtual_time_node import settle, simulate, start_node
+from tests.support.virtual_time_node import settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 APPENDS = (b"[1]", b"[2,3]", b"[4]", b"[5]", b"[6]")
 LIMITS = Limits(max_read_bytes=1000)
@@ -120,29 +122,25 @@ CASES: dict[str, tuple[Callable[[Chat], Awaitable[object]], object]] = {
 
 @pytest.mark.parametrize("route", ["http", "grpc", "gateway"])
 @pytest.mark.parametrize("case", CASES)
-def test_bounded_read_gives_the_same_result_on_every_route(case: str, route: str) -> None:
+async def test_bounded_read_gives_the_same_result_on_every_route(case: str, route: str) -> None:
     operation, expected = CASES[case]
-
-    async def main() -> None:
-        world = await start_node(limits=LIMITS)
-        gateway = GatewayFixture(world)
-        if route == "grpc":
-            client = make_client(make_transport(make_stub(world)))
-        else:
-            client = Client(gateway.app if route == "gateway" else world.app)
-        async with client:
-            chat = Chat(client.stream("chat"))
-            chat.offsets.append((await chat.stream.create(content_type="application/json")).next_offset)
-            for body in APPENDS:
-                await asyncio.sleep(5)
-                chat.times.append(datetime.fromtimestamp(world.clock.wall_ms() // 1000, UTC))
-                chat.offsets.append((await chat.stream.append(body)).next_offset)
-            try:
-                result = await operation(chat)
-            except BadRequestError as error:
-                result = f"invalid {error.field}"
-        await gateway.aclose()
-        await settle()
-        assert result == expected
-
-    simulate(main)
+    world = await start_node(limits=LIMITS)
+    gateway = GatewayFixture(world)
+    if route == "grpc":
+        client = make_client(make_transport(make_stub(world)))
+    else:
+        client = Client(gateway.app if route == "gateway" else world.app)
+    async with client:
+        chat = Chat(client.stream("chat"))
+        chat.offsets.append((await chat.stream.create(content_type="application/json")).next_offset)
+        for body in APPENDS:
+            await asyncio.sleep(5)
+            chat.times.append(datetime.fromtimestamp(world.clock.wall_ms() // 1000, UTC))
+            chat.offsets.append((await chat.stream.append(body)).next_offset)
+        try:
+            result = await operation(chat)
+        except BadRequestError as error:
+            result = f"invalid {error.field}"
+    await gateway.aclose()
+    await settle()
+    assert result == expected

@@ -13,7 +13,10 @@ from tests.cluster.http_api import test_protocol_scripts
 from tests.regression.http_helpers import send_request
 from tests.support import asgi
 from tests.support.datadriven import run_script, scripts
-from tests.support.virtual_time_node import VirtualTimeLoop, World, simulate, start_node
+from tests.support.event_loops import VirtualTimeLoop
+from tests.support.virtual_time_node import World, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 T = TypeVar("T")
 SCRIPTS = scripts(test_protocol_scripts.__file__, "*.http.txt")
@@ -63,7 +66,7 @@ def test_protocol_script_passes_through_gateway(path: Path) -> None:
 @pytest.mark.parametrize("content_type", ["text/plain", "application/json"])
 @pytest.mark.parametrize("source", ["existing", "missing", "deleted"])
 @pytest.mark.parametrize("type_header", ["", "content-type: application/json", "content-type: text/plain"])
-def test_fork_with_body_matches_node_response(source: str, content_type: str, type_header: str) -> None:
+async def test_fork_with_body_matches_node_response(source: str, content_type: str, type_header: str) -> None:
     """The body's content type comes from the source stream, which may not exist."""
 
     async def create_and_read_fork(world: World) -> str:
@@ -77,8 +80,5 @@ def test_fork_with_body_matches_node_response(source: str, content_type: str, ty
         read = await send_request(world, "GET /v1/stream/fork?offset=-1")
         return f"{asgi.format_response(created)}\n{asgi.format_response(read)}"
 
-    async def main() -> None:
-        direct, via_gateway = await run_on_node_and_gateway(create_and_read_fork)
-        assert via_gateway == direct
-
-    simulate(main)
+    direct, via_gateway = await run_on_node_and_gateway(create_and_read_fork)
+    assert via_gateway == direct

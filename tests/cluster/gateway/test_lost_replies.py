@@ -13,8 +13,10 @@ from durable_streams_cluster.streams.commands import Append, Create, Delete, For
 from durable_streams_cluster.streams.outcomes import Appended, NotFound
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.cluster.gateway.fake_channel import GatewayFixture
-from tests.cluster.gateway.harness import close, create, delete, run_with_gateway
+from tests.cluster.gateway.harness import close, create, delete, running_gateway
 from tests.support.virtual_time_node import settle
+
+pytestmark = pytest.mark.loop("virtual")
 
 TEXT = "text/plain"
 
@@ -45,14 +47,12 @@ async def assert_untouched(gateway: GatewayFixture, path: str = "s") -> None:
     assert (info.closed, info.next_offset.position) == (False, 0)
 
 
-def test_delete_spares_recreated_stream() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_delete_spares_recreated_stream() -> None:
+    async with running_gateway() as gateway:
         future = await withhold_reply(gateway, gateway.streams.delete(Delete("s")))
         await create(gateway)
         await lose_reply(gateway, future)
         await assert_untouched(gateway)
-
-    run_with_gateway(script)
 
 
 @pytest.mark.parametrize(
@@ -60,8 +60,8 @@ def test_delete_spares_recreated_stream() -> None:
     [[Append("s", None, b"", True, None, None)], [batch(0)], [batch(0), batch(1)]],
     ids=["close", "first batch", "later batch"],
 )
-def test_append_spares_recreated_stream(commands: list[Append]) -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_append_spares_recreated_stream(commands: list[Append]) -> None:
+    async with running_gateway() as gateway:
         for command in commands[:-1]:
             await gateway.streams.append(command)
         future = await withhold_reply(gateway, gateway.streams.append(commands[-1]))
@@ -70,24 +70,20 @@ def test_append_spares_recreated_stream(commands: list[Append]) -> None:
         await lose_reply(gateway, future)
         await assert_untouched(gateway)
 
-    run_with_gateway(script)
-
 
 @pytest.mark.parametrize("fork", [None, Fork("s", None, 0)], ids=["create", "fork"])
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_create_neither_reports_existing_nor_revives_stream(fork: Fork | None, is_deleted: bool) -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_create_neither_reports_existing_nor_revives_stream(fork: Fork | None, is_deleted: bool) -> None:
+    async with running_gateway() as gateway:
         future = await withhold_reply(gateway, gateway.streams.create(Create("t", TEXT, None, None, False, b"", fork)))
         if is_deleted:
             await gateway.world.streams.delete(Delete("t"))
         await lose_reply(gateway, future)
         assert isinstance(await gateway.world.streams.head("t"), NotFound) == is_deleted
 
-    run_with_gateway(script)
 
-
-def test_metadata_replacement_does_not_overwrite_later_one() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_metadata_replacement_does_not_overwrite_later_one() -> None:
+    async with running_gateway() as gateway:
         future = await withhold_reply(gateway, gateway.streams.replace_metadata(ReplaceMetadata("s", '{"n":1}')))
         await gateway.world.streams.replace_metadata(ReplaceMetadata("s", '{"n":2}'))
         await lose_reply(gateway, future)
@@ -95,31 +91,25 @@ def test_metadata_replacement_does_not_overwrite_later_one() -> None:
         assert isinstance(info, StreamInfo)
         assert info.user_metadata == '{"n":2}'
 
-    run_with_gateway(script)
 
-
-def test_stored_batch_is_not_reported_as_rejected_by_closed_stream() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_stored_batch_is_not_reported_as_rejected_by_closed_stream() -> None:
+    async with running_gateway() as gateway:
         await gateway.streams.append(batch(0))
         future = await withhold_reply(gateway, gateway.streams.append(batch(1)))
         await close(gateway)
         await lose_reply(gateway, future)
 
-    run_with_gateway(script)
 
-
-def test_pipelined_batches_reach_stream_that_another_client_created() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_pipelined_batches_reach_stream_that_another_client_created() -> None:
+    async with running_gateway() as gateway:
         await gateway.streams.delete(Delete("s"))
         await create(gateway)
         futures = [gateway.streams.append(batch(seq)) for seq in range(3)]
         assert [type(await future) for future in futures] == [Appended] * 3
 
-    run_with_gateway(script)
 
-
-def test_yjs_update_spares_recreated_document() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_yjs_update_spares_recreated_document() -> None:
+    async with running_gateway() as gateway:
         document, node = Document("service", "doc"), gateway.world
         create_document = Create(document.log_path, BINARY, None, None, False, b"", None)
         await gateway.streams.create(create_document)
@@ -129,5 +119,3 @@ def test_yjs_update_spares_recreated_document() -> None:
         await node.streams.create(create_document)
         await lose_reply(gateway, future)
         await assert_untouched(gateway, document.log_path)
-
-    run_with_gateway(script)

@@ -3,6 +3,8 @@
 import asyncio
 from random import Random
 
+import pytest
+
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.routing import tailer
@@ -10,7 +12,9 @@ from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, StreamClosed
 from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.readers import LiveReader
-from tests.support.virtual_time_node import simulate, start_node
+from tests.support.virtual_time_node import start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 RACES, STEPS = 10, 40
 
@@ -103,9 +107,6 @@ class Race:
         assert {task for task in asyncio.all_tasks() if "Tail" in repr(task)} == set()
 
 
-def test_live_readers_miss_nothing_under_random_faults(seed: int) -> None:
-    async def main() -> None:
-        for number in range(RACES):
-            await Race(GatewayFixture(await start_node()), Random(f"{seed} {number}")).run()
-
-    simulate(main)
+async def test_live_readers_miss_nothing_under_random_faults(seed: int) -> None:
+    for number in range(RACES):
+        await Race(GatewayFixture(await start_node()), Random(f"{seed} {number}")).run()

@@ -4,13 +4,17 @@ import asyncio
 from dataclasses import replace
 from random import Random
 
+import pytest
+
 from durable_streams_cluster.common.limits import Limits
 from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.test_races import RACES, Race
 from tests.regression.http_helpers import last_control_event, response_offset, sse_events
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import simulate, start_node
+from tests.support.virtual_time_node import start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 class HttpReader:
@@ -143,11 +147,7 @@ class HttpRace(Race):
         assert self.gateway.metrics.live_readers == {"long-poll": 0, "sse": 0}
 
 
-def test_http_readers_miss_nothing_under_random_faults(seed: int) -> None:
+async def test_http_readers_miss_nothing_under_random_faults(seed: int) -> None:
     limits = replace(Limits(), sse_lifetime_s=1e6)
-
-    async def main() -> None:
-        for number in range(RACES // 2):
-            await HttpRace(GatewayFixture(await start_node(), limits), Random(f"{seed} {number}")).run()
-
-    simulate(main)
+    for number in range(RACES // 2):
+        await HttpRace(GatewayFixture(await start_node(), limits), Random(f"{seed} {number}")).run()

@@ -16,17 +16,19 @@ from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, NotFound, StreamClosed
 from tests.cluster.gateway.fake_channel import GatewayFixture
-from tests.cluster.gateway.harness import run_with_gateway
+from tests.cluster.gateway.harness import running_gateway
 from tests.cluster.gateway.readers import LiveReader
 from tests.support.virtual_time_node import append, content, create, settle
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def start_read(gateway: GatewayFixture, offset: Offset | OffsetSentinel = OffsetSentinel.START) -> "asyncio.Task[Any]":
     return asyncio.ensure_future(gateway.streams.read("s", offset))
 
 
-def test_write_timeout_allows_for_bytes_in_flight() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_write_timeout_allows_for_bytes_in_flight() -> None:
+    async with running_gateway() as gateway:
         loop, elapsed_s = asyncio.get_running_loop(), []
         started_s = loop.time()
         with patch.object(gateway.world.streams, "append", side_effect=lambda _: WriteFuture()):
@@ -37,14 +39,12 @@ def test_write_timeout_allows_for_bytes_in_flight() -> None:
         assert elapsed_s[0] < Limits().proposal_timeout_s + 4
         assert elapsed_s[1] > transfer_time_s(4 * MIB)
 
-    run_with_gateway(script)
-
 
 # --- Reads.
 
 
-def test_coalesces_concurrent_identical_reads() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_coalesces_concurrent_identical_reads() -> None:
+    async with running_gateway() as gateway:
         gateway.node.method_delays["Read"] = 1
         first = start_read(gateway)
         await settle()
@@ -58,11 +58,9 @@ def test_coalesces_concurrent_identical_reads() -> None:
         await asyncio.gather(*other_offsets)
         assert gateway.node.call_counts["Read"] == 4
 
-    run_with_gateway(script)
 
-
-def test_coalesces_only_reads_with_equal_start_and_limit() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_coalesces_only_reads_with_equal_start_and_limit() -> None:
+    async with running_gateway() as gateway:
         for body in (b"a", b"b", b"c"):
             await gateway.world.streams.append(append("s", body))
         reads = [(Tail(1), None), (Tail(2), None), (Tail(2), 1), (Since(-(2**63)), None)]
@@ -70,13 +68,10 @@ def test_coalesces_only_reads_with_equal_start_and_limit() -> None:
         assert [page.content for page in pages] == [b"c", b"bc", b"b", b"abc"] * 5
         assert gateway.node.call_counts["Read"] == 2 * len(reads)
 
-    run_with_gateway(script)
 
-
-def test_read_never_joins_request_already_in_flight() -> None:
+async def test_read_never_joins_request_already_in_flight() -> None:
     """A read that is already in flight could miss a write that the caller has seen acknowledged."""
-
-    async def script(gateway: GatewayFixture) -> None:
+    async with running_gateway() as gateway:
         gateway.node.method_delays["reply to Read"] = 1
         before = start_read(gateway)
         await settle()
@@ -90,13 +85,10 @@ def test_read_never_joins_request_already_in_flight() -> None:
         assert [(await task).bodies for task in last] == [[b"one", b"two"]] * 2
         assert gateway.node.call_counts["Read"] == 3
 
-    run_with_gateway(script)
 
-
-def test_read_started_as_response_arrives_is_not_stale() -> None:
+async def test_read_started_as_response_arrives_is_not_stale() -> None:
     """Cover every loop iteration between the end of one read and the start of the queued one."""
-
-    async def script(gateway: GatewayFixture) -> None:
+    async with running_gateway() as gateway:
         for iterations in range(12):
             gateway.node.method_delays["reply to Read"] = 1
             first = start_read(gateway)
@@ -114,11 +106,9 @@ def test_read_started_as_response_arrives_is_not_stale() -> None:
             await settle()
             assert (gateway.client._reads._inflight, gateway.client._reads._queued) == ({}, {})
 
-    run_with_gateway(script)
 
-
-def test_cancelling_one_waiter_does_not_cancel_shared_read() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_cancelling_one_waiter_does_not_cancel_shared_read() -> None:
+    async with running_gateway() as gateway:
         gateway.node.method_delays["Read"] = 1
         tasks = [start_read(gateway) for _ in range(6)]
         await settle()
@@ -132,11 +122,9 @@ def test_cancelling_one_waiter_does_not_cancel_shared_read() -> None:
             task.cancel()
         await asyncio.sleep(3)
 
-    run_with_gateway(script)
 
-
-def test_shared_read_failure_affects_only_current_waiters() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_shared_read_failure_affects_only_current_waiters() -> None:
+    async with running_gateway() as gateway:
         gateway.node.is_reachable = False
         gateway.node.abort_calls()
         await settle()
@@ -150,11 +138,9 @@ def test_shared_read_failure_affects_only_current_waiters() -> None:
         gateway.node.is_reachable = True
         assert isinstance(await start_read(gateway), Page)
 
-    run_with_gateway(script)
 
-
-def test_reader_ahead_of_tailer_gets_remaining_data() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_reader_ahead_of_tailer_gets_remaining_data() -> None:
+    async with running_gateway() as gateway:
         await gateway.world.streams.append(append("s", b"a" * MIB))
         early = LiveReader(gateway.streams)
         await settle()
@@ -171,11 +157,9 @@ def test_reader_ahead_of_tailer_gets_remaining_data() -> None:
         await early.stop()
         await late.stop()
 
-    run_with_gateway(script)
 
-
-def test_only_non_linearizable_reads_use_tail_cache() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_only_non_linearizable_reads_use_tail_cache() -> None:
+    async with running_gateway() as gateway:
         await gateway.world.streams.append(append("s", b"zero"))
         reader = LiveReader(gateway.streams)
         await settle()
@@ -192,16 +176,14 @@ def test_only_non_linearizable_reads_use_tail_cache() -> None:
         assert gateway.node.call_counts["Read"] == reads + 4
         await reader.stop()
 
-    run_with_gateway(script)
-
 
 # --- Writes.
 
 TEXT = "text/plain"
 
 
-def test_writes_keep_submission_order() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_writes_keep_submission_order() -> None:
+    async with running_gateway() as gateway:
         streams = gateway.streams
         for round_ in range(3):
             futures = [
@@ -220,13 +202,10 @@ def test_writes_keep_submission_order() -> None:
             assert kinds == expected, round_
         assert gateway.node.call_counts["Link"] == 1
 
-    run_with_gateway(script)
 
-
-def test_rejects_writes_over_inflight_limits() -> None:
+async def test_rejects_writes_over_inflight_limits() -> None:
     limits = replace(Limits(), max_append_bytes=1000, max_inflight_bytes=8000, max_pending_proposals=4)
-
-    async def script(gateway: GatewayFixture) -> None:
+    async with running_gateway(limits) as gateway:
         streams = gateway.client
         futures = [streams.append(append("s", body)) for body in (b"x" * 1000, b"x" * 900, b"y")]
         assert streams.pending_writes == 3
@@ -244,11 +223,9 @@ def test_rejects_writes_over_inflight_limits() -> None:
             streams.append(append("s", b"z"))
         assert isinstance(await large_write, Appended)
 
-    run_with_gateway(script, limits)
 
-
-def test_unreachable_cluster_reports_nothing_stored() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_unreachable_cluster_reports_nothing_stored() -> None:
+    async with running_gateway() as gateway:
         gateway.node.is_reachable = False
         gateway.node.abort_calls()
         await settle()
@@ -259,5 +236,3 @@ def test_unreachable_cluster_reports_nothing_stored() -> None:
         gateway.node.is_reachable = True
         assert isinstance(await gateway.streams.append(append("s")), Appended)
         assert await content(gateway.world, "s") == b"x"
-
-    run_with_gateway(script)

@@ -13,16 +13,25 @@ from durable_streams_cluster.routing.tailer import LINGER_S, MAX_CACHE_BYTES, UN
 from durable_streams_cluster.routing.write_queue import TIMEOUT_MARGIN_S
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import NotFound
-from tests.cluster.gateway.fake_channel import GatewayFixture
-from tests.cluster.gateway.harness import append, close, create, delete, run_with_gateway, start_readers, stop_readers
+from tests.cluster.gateway.harness import (
+    append,
+    close,
+    create,
+    delete,
+    running_gateway,
+    start_readers,
+    stop_readers,
+)
 from tests.cluster.gateway.readers import LiveReader
 from tests.support.virtual_time_node import settle
+
+pytestmark = pytest.mark.loop("virtual")
 
 # --- Sharing.
 
 
-def test_readers_share_one_upstream_read() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_readers_share_one_upstream_read() -> None:
+    async with running_gateway() as gateway:
         await append(gateway, b"first.")
         readers = await start_readers(gateway, 200)
         reads = gateway.node.call_counts["Read"]
@@ -38,11 +47,9 @@ def test_readers_share_one_upstream_read() -> None:
         assert len(pages) == 1 + 1 + 20, "readers must share page objects, and with them the cached encodings"
         await stop_readers(*readers)
 
-    run_with_gateway(script)
 
-
-def test_tailers_of_all_streams_share_one_call() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_tailers_of_all_streams_share_one_call() -> None:
+    async with running_gateway() as gateway:
         await create(gateway, "t")
         one, other = await start_readers(gateway), await start_readers(gateway, path="t")
         await append(gateway, b"one")
@@ -52,14 +59,12 @@ def test_tailers_of_all_streams_share_one_call() -> None:
         assert len(gateway.client.tailers) == 2
         await stop_readers(*one, *other)
 
-    run_with_gateway(script)
-
 
 # --- Reconnection.
 
 
-def test_resumes_at_last_offset_after_failure() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_resumes_at_last_offset_after_failure() -> None:
+    async with running_gateway() as gateway:
         (reader,) = await start_readers(gateway)
         await append(gateway, b"one")
         await settle()
@@ -75,11 +80,9 @@ def test_resumes_at_last_offset_after_failure() -> None:
         assert gateway.node.follow_offsets == ["now", *starts]
         await stop_readers(reader)
 
-    run_with_gateway(script)
 
-
-def test_backs_off_between_attempts() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_backs_off_between_attempts() -> None:
+    async with running_gateway() as gateway:
         (reader,) = await start_readers(gateway)
         gateway.node.is_reachable = False
         gateway.node.abort_calls()
@@ -91,11 +94,9 @@ def test_backs_off_between_attempts() -> None:
         assert (reader.data, reader.end_reason) == (b"x", None)
         await stop_readers(reader)
 
-    run_with_gateway(script)
 
-
-def test_long_partition_fails_readers_until_it_heals() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_long_partition_fails_readers_until_it_heals() -> None:
+    async with running_gateway() as gateway:
         readers = await start_readers(gateway, 3)
         gateway.node.is_reachable = False
         gateway.node.abort_calls()
@@ -110,11 +111,9 @@ def test_long_partition_fails_readers_until_it_heals() -> None:
         assert (reconnected[0].data, reconnected[0].end_reason) == (b"x", None)
         await stop_readers(*reconnected)
 
-    run_with_gateway(script)
 
-
-def test_not_found_clears_unavailable_error() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_not_found_clears_unavailable_error() -> None:
+    async with running_gateway() as gateway:
         await start_readers(gateway)
         gateway.node.is_reachable = False
         gateway.node.abort_calls()
@@ -126,11 +125,9 @@ def test_not_found_clears_unavailable_error() -> None:
         await asyncio.sleep(1.1)
         assert await gateway.streams.read("s", START, linearizable=False) == NotFound()
 
-    run_with_gateway(script)
 
-
-def test_reader_that_joins_during_partition_fails() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_reader_that_joins_during_partition_fails() -> None:
+    async with running_gateway() as gateway:
         (first,) = await start_readers(gateway)
         gateway.node.is_reachable = False
         gateway.node.abort_calls()
@@ -139,11 +136,9 @@ def test_reader_that_joins_during_partition_fails() -> None:
         assert isinstance(first.end_reason, Unavailable)
         assert isinstance(late.end_reason, Unavailable)
 
-    run_with_gateway(script)
 
-
-def test_reports_rejected_token_and_retries() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_reports_rejected_token_and_retries() -> None:
+    async with running_gateway() as gateway:
         (reader,) = await start_readers(gateway)
         with patch.object(gateway.node.handlers, "link", side_effect=Unauthenticated("expired", has_credentials=True)):
             gateway.node.abort_calls()
@@ -157,14 +152,12 @@ def test_reports_rejected_token_and_retries() -> None:
         assert reconnected.data == b"x"
         await stop_readers(reconnected)
 
-    run_with_gateway(script)
-
 
 # --- Stream lifecycle.
 
 
-def test_close_notifies_readers_and_stops_tailer() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_close_notifies_readers_and_stops_tailer() -> None:
+    async with running_gateway() as gateway:
         for body in (b"", b"last"):
             readers = await start_readers(gateway, 3)
             await close(gateway, body)
@@ -175,36 +168,29 @@ def test_close_notifies_readers_and_stops_tailer() -> None:
             await delete(gateway)
             await create(gateway)
 
-    run_with_gateway(script)
 
-
-def test_close_stops_lingering_tailer() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_close_stops_lingering_tailer() -> None:
+    async with running_gateway() as gateway:
         await stop_readers(*await start_readers(gateway))
         assert len(gateway.client.tailers) == 1
         await close(gateway)
         await settle()
         assert len(gateway.client.tailers) == 0
 
-    run_with_gateway(script)
 
-
-def test_delete_notifies_readers_and_stops_tailer() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_delete_notifies_readers_and_stops_tailer() -> None:
+    async with running_gateway() as gateway:
         readers = await start_readers(gateway, 3)
         await delete(gateway)
         await settle()
         assert [live_reader.end_reason for live_reader in readers] == [NotFound()] * 3
         assert len(gateway.client.tailers) == 0
 
-    run_with_gateway(script)
-
 
 @pytest.mark.parametrize("before", [b"", b"before"])
-def test_recreated_stream_ends_old_readers(before: bytes) -> None:
+async def test_recreated_stream_ends_old_readers(before: bytes) -> None:
     """If both streams are empty, they have the same tail offset."""
-
-    async def script(gateway: GatewayFixture) -> None:
+    async with running_gateway() as gateway:
         await append(gateway, before) if before else None
         (reader,) = await start_readers(gateway)
         gateway.node.abort_calls()
@@ -218,11 +204,9 @@ def test_recreated_stream_ends_old_readers(before: bytes) -> None:
         assert (other.data, other.end_reason) == (b"new stream", None)
         await stop_readers(other)
 
-    run_with_gateway(script)
 
-
-def test_follows_stream_created_after_watch_started() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_follows_stream_created_after_watch_started() -> None:
+    async with running_gateway() as gateway:
         assert await gateway.streams.read("t", OffsetSentinel.START) == NotFound()
         with gateway.streams.watch("t"):
             await asyncio.sleep(3)
@@ -233,13 +217,10 @@ def test_follows_stream_created_after_watch_started() -> None:
             assert reader.data == b"x"
             await stop_readers(reader)
 
-    run_with_gateway(script)
 
-
-def test_follows_new_stream_that_replaces_closed_one() -> None:
+async def test_follows_new_stream_that_replaces_closed_one() -> None:
     """The reader registered with the closed stream's tailer, whose upstream read ended during the first read."""
-
-    async def script(gateway: GatewayFixture) -> None:
+    async with running_gateway() as gateway:
         await close(gateway)
         gateway.node.method_delays["Read"] = 0.5
         reader = LiveReader(gateway.streams)
@@ -256,11 +237,9 @@ def test_follows_new_stream_that_replaces_closed_one() -> None:
         await stop_readers(reader)
         assert len(gateway.client.tailers) in (0, 1)
 
-    run_with_gateway(script)
 
-
-def test_backs_off_while_reader_stays_on_closed_stream() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_backs_off_while_reader_stays_on_closed_stream() -> None:
+    async with running_gateway() as gateway:
         with gateway.streams.watch("s") as watch:
             await settle()
             await close(gateway, b"last")
@@ -269,14 +248,12 @@ def test_backs_off_while_reader_stays_on_closed_stream() -> None:
             assert gateway.node.call_counts["Follow"] < 25
         assert len(gateway.client.tailers) == 0
 
-    run_with_gateway(script)
-
 
 # --- Lingering.
 
 
-def test_lingering_tailer_is_reused() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_lingering_tailer_is_reused() -> None:
+    async with running_gateway() as gateway:
         for _ in range(3):
             await stop_readers(*await start_readers(gateway, 2))
             await asyncio.sleep(LINGER_S - 0.1)
@@ -285,25 +262,20 @@ def test_lingering_tailer_is_reused() -> None:
         await settle()
         assert (len(gateway.client.tailers), gateway.world.metrics.live_readers["follow"]) == (0, 0)
 
-    run_with_gateway(script)
 
-
-def test_limits_number_of_lingering_tailers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_limits_number_of_lingering_tailers(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that reads many streams in sequence does not leave an upstream read for each."""
     monkeypatch.setattr(tailer, "MAX_LINGERING_TAILERS", 20)
-
-    async def script(gateway: GatewayFixture) -> None:
+    async with running_gateway() as gateway:
         for number in range(50):
             await create(gateway, f"p{number}")
             await stop_readers(*await start_readers(gateway, path=f"p{number}"))
         await settle()
         assert len(gateway.client.tailers) == gateway.world.metrics.live_readers["follow"] == 20
 
-    run_with_gateway(script)
 
-
-def test_does_not_linger_on_stream_with_ttl() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_does_not_linger_on_stream_with_ttl() -> None:
+    async with running_gateway() as gateway:
         await create(gateway, "t", ttl_s=4)
         (reader,) = await start_readers(gateway, path="t")
         await asyncio.sleep(20)
@@ -313,13 +285,10 @@ def test_does_not_linger_on_stream_with_ttl() -> None:
         await asyncio.sleep(6)
         assert await gateway.streams.read("t", OffsetSentinel.START) == NotFound()
 
-    run_with_gateway(script)
 
-
-def test_removing_unknown_reader_has_no_effect() -> None:
+async def test_removing_unknown_reader_has_no_effect() -> None:
     """A reader of an earlier, closed stream may unregister late, when the path has a new tailer."""
-
-    async def script(gateway: GatewayFixture) -> None:
+    async with running_gateway() as gateway:
         pool = gateway.client.tailers
         await stop_readers(*await start_readers(gateway))
         await asyncio.sleep(5)
@@ -332,17 +301,14 @@ def test_removing_unknown_reader_has_no_effect() -> None:
         assert reader.data == b"x"
         await stop_readers(reader)
 
-    run_with_gateway(script)
-
 
 # --- Cache limits.
 
 
-def test_caches_stay_within_shared_budget() -> None:
+async def test_caches_stay_within_shared_budget() -> None:
     limits = Limits()
     budget_bytes = limits.memory_budget // 8
-
-    async def script(gateway: GatewayFixture) -> None:
+    async with running_gateway(limits) as gateway:
         pool = gateway.client.tailers
         paths = [f"p{number}" for number in range(60)]
         readers = []
@@ -367,11 +333,9 @@ def test_caches_stay_within_shared_budget() -> None:
         assert {len(live_reader.data) for live_reader in readers} == {3 * MIB, 4 * MIB}
         await stop_readers(*readers)
 
-    run_with_gateway(script, limits)
 
-
-def test_delivers_append_larger_than_cache() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_delivers_append_larger_than_cache() -> None:
+    async with running_gateway() as gateway:
         await append(gateway, b"first")
         readers = await start_readers(gateway, 5)
         await append(gateway, b"x" * (MAX_CACHE_BYTES + 1))
@@ -381,5 +345,3 @@ def test_delivers_append_larger_than_cache() -> None:
         assert gateway.client.tailers._size == 1
         assert gateway.node.call_counts["Read"] <= 2 + 4, "the readers must share their upstream reads"
         await stop_readers(*readers)
-
-    run_with_gateway(script)

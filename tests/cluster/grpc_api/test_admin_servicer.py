@@ -1,6 +1,5 @@
 """The ``Admin`` servicer: responses, error mapping and listener errors."""
 
-import asyncio
 import socket
 
 import grpc
@@ -13,7 +12,8 @@ from durable_streams_proto.v1.admin_pb2 import StatusRequest, StatusResponse
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from tests.cluster.grpc_api.harness import grpc_server, unjoined_admin
-from tests.cluster.transport.harness import run
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 
 class FakeAdmin:
@@ -36,51 +36,43 @@ class FakeAdmin:
         return MemberChangeResponse(result=MemberChangeResponse.DONE, message=request.remove)
 
 
-def test_maps_responses_and_errors_to_statuses() -> None:
-    async def scenario() -> None:
-        admin = FakeAdmin()
-        listener = grpc_server(admin=admin)
-        await listener.start()
-        try:
-            async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
-                stub = AdminStub(channel)
-                assert (await stub.Status(StatusRequest(members_only=True))).cluster == "c-1"
-                assert (await stub.ChangeMembership(MemberChangeRequest(remove="n2"))).message == "n2"
-                admin.failure = Unavailable("this node has not joined a cluster yet: starting up")
-                with pytest.raises(grpc.aio.AioRpcError, match="starting up") as unavailable:
-                    await stub.Status(StatusRequest())
-                assert unavailable.value.code() is grpc.StatusCode.UNAVAILABLE
-                admin.failure = ValueError("a node has no name")
-                with pytest.raises(grpc.aio.AioRpcError, match="a node has no name") as invalid:
-                    await stub.ChangeMembership(MemberChangeRequest())
-                assert invalid.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-                too_long = MemberChangeRequest(remove="x" * GrpcLimits().message_bytes)
-                with pytest.raises(grpc.aio.AioRpcError) as oversized:
-                    await stub.ChangeMembership(too_long)
-                assert oversized.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        finally:
-            await listener.stop()
-        assert admin.members_only == [True, False]
-
-    run(scenario())
+async def test_maps_responses_and_errors_to_statuses() -> None:
+    admin = FakeAdmin()
+    listener = grpc_server(admin=admin)
+    await listener.start()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{listener.port}") as channel:
+            stub = AdminStub(channel)
+            assert (await stub.Status(StatusRequest(members_only=True))).cluster == "c-1"
+            assert (await stub.ChangeMembership(MemberChangeRequest(remove="n2"))).message == "n2"
+            admin.failure = Unavailable("this node has not joined a cluster yet: starting up")
+            with pytest.raises(grpc.aio.AioRpcError, match="starting up") as unavailable:
+                await stub.Status(StatusRequest())
+            assert unavailable.value.code() is grpc.StatusCode.UNAVAILABLE
+            admin.failure = ValueError("a node has no name")
+            with pytest.raises(grpc.aio.AioRpcError, match="a node has no name") as invalid:
+                await stub.ChangeMembership(MemberChangeRequest())
+            assert invalid.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+            too_long = MemberChangeRequest(remove="x" * GrpcLimits().message_bytes)
+            with pytest.raises(grpc.aio.AioRpcError) as oversized:
+                await stub.ChangeMembership(too_long)
+            assert oversized.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    finally:
+        await listener.stop()
+    assert admin.members_only == [True, False]
 
 
-def test_address_in_use_raises_config_error() -> None:
-    async def scenario() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as occupied:
-            address = Address("127.0.0.1", occupied.getsockname()[1])
-            with pytest.raises(ConfigError, match=f"grpc: cannot listen on {address}: the address is in use"):
-                await grpc_server(address).start()
-
-    run(scenario())
+async def test_address_in_use_raises_config_error() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        address = Address("127.0.0.1", occupied.getsockname()[1])
+        with pytest.raises(ConfigError, match=f"grpc: cannot listen on {address}: the address is in use"):
+            await grpc_server(address).start()
 
 
-def test_standalone_node_rejects_membership_changes() -> None:
-    async def scenario() -> None:
-        admin = unjoined_admin()
-        response = await admin.change_membership(MemberChangeRequest(remove="n1"))
-        assert (response.result, "--in-memory" in response.message) == (MemberChangeResponse.REJECTED, True)
-        with pytest.raises(Unavailable, match="this node has not joined a cluster yet: starting up"):
-            await admin.status(members_only=False)
-
-    asyncio.run(scenario())
+@pytest.mark.loop("asyncio")
+async def test_standalone_node_rejects_membership_changes() -> None:
+    admin = unjoined_admin()
+    response = await admin.change_membership(MemberChangeRequest(remove="n1"))
+    assert (response.result, "--in-memory" in response.message) == (MemberChangeResponse.REJECTED, True)
+    with pytest.raises(Unavailable, match="this node has not joined a cluster yet: starting up"):
+        await admin.status(members_only=False)

@@ -20,7 +20,7 @@ from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.auth.factories import POLICY, SIGNING_KEY, async_test
+from tests.cluster.auth.factories import POLICY, SIGNING_KEY
 from tests.cluster.grpc_api.harness import grpc_node
 from tests.support.certificates import CertificateAuthority
 from tests.support.virtual_time_node import append, create
@@ -50,7 +50,6 @@ CALLS: dict[str, tuple[Callable[[Any], Any], Any]] = {
 }
 
 
-@async_test
 async def test_each_rpc_requires_its_scope() -> None:
     async with grpc_node(authenticator=make_authenticator()) as node:
         await node.world.streams.create(create("a"))
@@ -62,7 +61,6 @@ async def test_each_rpc_requires_its_scope() -> None:
             await get_method(node.stub)(request, metadata=token_metadata(scope.strip()))
 
 
-@async_test
 async def test_each_live_read_of_a_call_requires_its_scope() -> None:
     token = tokens.mint(SIGNING_KEY, read="a")
     async with (
@@ -81,7 +79,6 @@ async def test_each_live_read_of_a_call_requires_its_scope() -> None:
         assert (await anext(client.session.transport.follow("b", START, 0))).up_to_date, "it must use the new token"
 
 
-@async_test
 async def test_fork_requires_read_scope_on_source() -> None:
     async with grpc_node(authenticator=make_authenticator()) as node:
         await node.world.streams.create(create("a"))
@@ -91,7 +88,6 @@ async def test_fork_requires_read_scope_on_source() -> None:
         await node.stub.Create(request, metadata=token_metadata("create:b", "read:a"))
 
 
-@async_test
 async def test_internal_streams_require_explicit_scope() -> None:
     async with grpc_node(authenticator=make_authenticator()) as node:
         request = pb.CreateRequest(path="__ds/proxy/1", content_type="text/plain")
@@ -101,7 +97,6 @@ async def test_internal_streams_require_explicit_scope() -> None:
 
 
 @pytest.mark.slow
-@async_test
 async def test_client_refreshes_token_before_expiry() -> None:
     """The client reopens its long-lived calls with the new token, and no request is rejected."""
     minted: list[str] = []
@@ -127,7 +122,6 @@ async def test_client_refreshes_token_before_expiry() -> None:
         assert b"".join((await stream.read()).bodies) == b"".join(b"%d," % number for number in range(30))
 
 
-@async_test
 async def test_client_raises_on_untrusted_token_or_missing_scope() -> None:
     authenticator = make_authenticator()
     async with grpc_node(authenticator=authenticator) as node:
@@ -146,7 +140,6 @@ async def test_client_raises_on_untrusted_token_or_missing_scope() -> None:
                 await client.stream("s", content_type="text/plain").append(b"x")
 
 
-@async_test
 async def test_client_survives_signing_key_rotation() -> None:
     """This includes requests sent on the old call before the client learns that it is draining."""
     authenticator, new_key = make_authenticator(), SIGNING_KEY[::-1]
@@ -164,7 +157,6 @@ async def test_client_survives_signing_key_rotation() -> None:
         await stream.append(b"x")
 
 
-@async_test
 async def test_repeated_policy_reloads_lose_no_appends() -> None:
     """These appends are never retried, so a request that a draining call leaves unanswered would fail."""
     authenticator = make_authenticator()
@@ -192,7 +184,6 @@ async def test_repeated_policy_reloads_lose_no_appends() -> None:
         assert len(b"".join((await stream.read()).bodies)) == count
 
 
-@async_test
 async def test_admin_rpcs_require_admin_scope(tmp_path: Path) -> None:
     office = CertificateAuthority(tmp_path)
     tls = Tls(str(office.ca))
@@ -207,7 +198,6 @@ async def test_admin_rpcs_require_admin_scope(tmp_path: Path) -> None:
             await client.stream("s", content_type="text/plain").create()
 
 
-@async_test
 async def test_client_certificate_authenticates_without_token(tmp_path: Path) -> None:
     office = CertificateAuthority(tmp_path)
     certificates = TlsReloader(office.files("node", verify_peers=True))

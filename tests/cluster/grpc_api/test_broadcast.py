@@ -7,7 +7,6 @@ from durable_streams_client.transport.grpc.transport import Broadcasts, GrpcTran
 from durable_streams_cluster.grpc_api import broadcast
 from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.auth.factories import async_test
 from tests.cluster.grpc_api.harness import grpc_node
 from tests.support.virtual_time_node import settle
 
@@ -29,7 +28,6 @@ class FakeGateway:
         await self.transport.aclose()
 
 
-@async_test
 async def test_relays_messages_between_gateways_and_node() -> None:
     async with grpc_node() as node:
         local_inbox: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue()
@@ -56,7 +54,6 @@ async def test_relays_messages_between_gateways_and_node() -> None:
         await other.aclose()
 
 
-@async_test
 async def test_drops_oldest_batches_for_stalled_gateway() -> None:
     broadcaster, written, can_write = Broadcaster(None), list[pb.BroadcastBatch](), asyncio.Event()
     call = broadcast.BroadcastCall(broadcaster)

@@ -14,7 +14,8 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.health import HealthService
 from tests.cluster.grpc_api.harness import grpc_node
-from tests.cluster.transport.harness import run
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 
 async def failing_send(message: object) -> None:
@@ -22,89 +23,77 @@ async def failing_send(message: object) -> None:
     raise grpc.aio.InternalError('Failed "execute_batch"')
 
 
-def test_failed_drain_notice_ends_write_call_as_cancelled(
+async def test_failed_drain_notice_ends_write_call_as_cancelled(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scenario() -> None:
-        async with grpc_node() as node:
-            write = node.handlers.write
-            handler_task = asyncio.Future[Any]()
+    async with grpc_node() as node:
+        write = node.handlers.write
+        handler_task = asyncio.Future[Any]()
 
-            async def write_to_closed_call(caller: Caller, read: Callable[[], Awaitable[object]], _: object) -> None:
-                handler_task.set_result(asyncio.current_task())
-                await write(caller, read, failing_send)
+        async def write_to_closed_call(caller: Caller, read: Callable[[], Awaitable[object]], _: object) -> None:
+            handler_task.set_result(asyncio.current_task())
+            await write(caller, read, failing_send)
 
-            monkeypatch.setattr(node.handlers, "write", write_to_closed_call)
-            call = node.stub.Write()
-            task = await handler_task
-            node.handlers.drain()
-            await task
-            call.cancel()
-            assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
-            assert node.world.metrics.grpc_calls == {("Write", "CANCELLED"): 1}
-
-    run(scenario())
+        monkeypatch.setattr(node.handlers, "write", write_to_closed_call)
+        call = node.stub.Write()
+        task = await handler_task
+        node.handlers.drain()
+        await task
+        call.cancel()
+        assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+        assert node.world.metrics.grpc_calls == {("Write", "CANCELLED"): 1}
 
 
 @pytest.mark.parametrize("method", ["Check", "Watch"])
-def test_failed_send_ends_other_calls_quietly(
+async def test_failed_send_ends_other_calls_quietly(
     method: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scenario() -> None:
-        handler_task = asyncio.Future[Any]()
+    handler_task = asyncio.Future[Any]()
 
-        async def handler(self: object, request: object, context: object) -> None:
-            handler_task.set_result(asyncio.current_task())
-            await failing_send(request)
+    async def handler(self: object, request: object, context: object) -> None:
+        handler_task.set_result(asyncio.current_task())
+        await failing_send(request)
 
-        monkeypatch.setattr(HealthService, method, handler)
-        async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
-            call = getattr(HealthStub(channel), method)(HealthCheckRequest())
-            task = await handler_task
-            await task
-            call.cancel()
-            assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
-
-    run(scenario())
+    monkeypatch.setattr(HealthService, method, handler)
+    async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
+        call = getattr(HealthStub(channel), method)(HealthCheckRequest())
+        task = await handler_task
+        await task
+        call.cancel()
+        assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 @pytest.mark.parametrize("does_send", [False, True])
-def test_handler_that_outlives_the_server_ends_quietly(
+async def test_handler_that_outlives_the_server_ends_quietly(
     does_send: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scenario() -> None:
-        handler_task, has_stopped = asyncio.Future[Any](), asyncio.Event()
+    handler_task, has_stopped = asyncio.Future[Any](), asyncio.Event()
 
-        async def handler(self: object, request: object, context: Any) -> None:
-            handler_task.set_result(asyncio.current_task())
-            with contextlib.suppress(asyncio.CancelledError):  # As if the cancellation had not arrived yet.
-                await has_stopped.wait()
+    async def handler(self: object, request: object, context: Any) -> None:
+        handler_task.set_result(asyncio.current_task())
+        with contextlib.suppress(asyncio.CancelledError):  # As if the cancellation had not arrived yet.
             await has_stopped.wait()
-            if does_send:
-                await context.write(HealthCheckResponse())
+        await has_stopped.wait()
+        if does_send:
+            await context.write(HealthCheckResponse())
 
-        monkeypatch.setattr(HealthService, "Watch", handler)
-        async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
-            call = HealthStub(channel).Watch(HealthCheckRequest())
-            task = await handler_task
-            call.cancel()
-        has_stopped.set()
-        await task
-        assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
-
-    run(scenario())
+    monkeypatch.setattr(HealthService, "Watch", handler)
+    async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
+        call = HealthStub(channel).Watch(HealthCheckRequest())
+        task = await handler_task
+        call.cancel()
+    has_stopped.set()
+    await task
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-def test_reports_bug_that_coincides_with_disconnect(
+async def test_reports_bug_that_coincides_with_disconnect(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def write(*args: object) -> None:
         raise ExceptionGroup("tasks failed", [grpc.aio.InternalError(), KeyError("bug")])
 
-    async def scenario() -> None:
-        async with grpc_node() as node:
-            monkeypatch.setattr(node.handlers, "write", write)
-            assert await node.stub.Write().code() is grpc.StatusCode.UNKNOWN
-            assert "KeyError: 'bug'" in caplog.text
-
-    run(scenario())
+    async with grpc_node() as node:
+        monkeypatch.setattr(node.handlers, "write", write)
+        assert await node.stub.Write().code() is grpc.StatusCode.UNKNOWN
+        assert "KeyError: 'bug'" in caplog.text

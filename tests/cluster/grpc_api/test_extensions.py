@@ -13,7 +13,6 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.auth.factories import async_test
 from tests.cluster.grpc_api.harness import expect_error, grpc_node
 from tests.cluster.grpc_api.test_auth import make_authenticator, token_metadata
 
@@ -29,7 +28,6 @@ async def echo(_: Principal, request: pb.HeadRequest) -> pb.HeadRequest:
     return request
 
 
-@async_test
 async def test_feature_service_gets_authentication_error_mapping_and_reflection() -> None:
     handlers, request, valid = WriteOnce[RpcHandlers](), pb.HeadRequest(path="a"), token_metadata("read:a")
     async with (
@@ -48,7 +46,6 @@ async def test_feature_service_gets_authentication_error_mapping_and_reflection(
         assert "test.Echo" in [service.name for service in response.list_services_response.service]
 
 
-@async_test
 async def test_oversized_error_message_is_truncated_and_keeps_its_code() -> None:
     async def reject(_: Principal, request: pb.HeadRequest) -> pb.HeadRequest:
         raise BadRequest("path", f"is invalid: {request.path}")

@@ -9,7 +9,6 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, MAX_ITEMS, decode_request
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1 import subscriptions_pb2 as subscriptions
-from tests.cluster.auth.factories import async_test
 from tests.cluster.grpc_api.harness import append_request, expect_error, grpc_node, read_responses
 
 LONG = "x" * (MAX_FIELD_LENGTH + 1)
@@ -49,7 +48,6 @@ def test_accepts_large_payload() -> None:
     assert decode_request(pb.WriteRequestBatch, batch.SerializeToString()) == batch
 
 
-@async_test
 async def test_oversized_field_fails_only_its_own_request() -> None:
     async with grpc_node() as node:
         await node.create()
@@ -63,7 +61,6 @@ async def test_oversized_field_fails_only_its_own_request() -> None:
         call.cancel()
 
 
-@async_test
 async def test_write_answers_earlier_requests_before_rejecting_a_malformed_batch() -> None:
     async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
         await node.create()

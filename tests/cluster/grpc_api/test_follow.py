@@ -1,8 +1,8 @@
 """Multiplexed live reads on a node: batching, flow control, fairness and limits, in virtual time."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any
 from unittest.mock import Mock
 
@@ -18,7 +18,9 @@ from durable_streams_cluster.streams.commands import Create
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS, make_stub
 from tests.cluster.grpc_api.harness import start_request
-from tests.support.virtual_time_node import World, append, create, settle, simulate, start_node
+from tests.support.virtual_time_node import World, append, create, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 class Call:
@@ -50,36 +52,31 @@ class Call:
         return b"".join(body for response in self.responses(read_id) for body in response.page.bodies)
 
 
-def run_with_call(script: Callable[[Call], Awaitable[None]]) -> None:
+@asynccontextmanager
+async def follow_call() -> AsyncIterator[Call]:
     """Run a script against a node with the streams ``s`` and ``t``, then check that the call releases everything."""
-
-    async def main() -> None:
-        world = await start_node()
-        for path in "st":
-            await world.streams.create(create(path))
-        call = Call(world)
-        await script(call)
-        call.task.cancel()
-        await asyncio.wait({call.task})
-        assert (world.metrics.live_readers["follow"], world.app.budget.unsent_bytes) == (0, 0)
-        assert (world.streams.watches.paths, call.handlers.follow_registry.calls) == ([], {})
-
-    simulate(main)
+    world = await start_node()
+    for path in "st":
+        await world.streams.create(create(path))
+    call = Call(world)
+    yield call
+    call.task.cancel()
+    await asyncio.wait({call.task})
+    assert (world.metrics.live_readers["follow"], world.app.budget.unsent_bytes) == (0, 0)
+    assert (world.streams.watches.paths, call.handlers.follow_registry.calls) == ([], {})
 
 
-def test_pushes_appends_of_many_streams_in_one_message_without_reading(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def script(call: Call) -> None:
+async def test_pushes_appends_of_many_streams_in_one_message_without_reading(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with follow_call() as call:
         await call.send(start_request(1, "s"), start_request(2, "t"))
         monkeypatch.setattr(call.world.streams, "read", Mock(side_effect=AssertionError))
         call.messages.clear()
         await asyncio.gather(call.append("s", b"one"), call.append("t", b"other"))
         assert (call.data(1), call.data(2), len(call.messages)) == (b"one", b"other", 1)
 
-    run_with_call(script)
 
-
-def test_read_without_credit_waits_while_others_continue() -> None:
-    async def script(call: Call) -> None:
+async def test_read_without_credit_waits_while_others_continue() -> None:
+    async with follow_call() as call:
         await call.send(start_request(1, window_bytes=1), start_request(2))
         for body in (b"a", b"b"):
             await call.append("s", body)
@@ -88,26 +85,20 @@ def test_read_without_credit_waits_while_others_continue() -> None:
         await call.append("s", b"c")
         assert (call.data(1), call.data(2)) == (b"ab", b"abc"), "credit must not exceed the window"
 
-    run_with_call(script)
 
-
-def test_pushed_page_respects_max_bytes() -> None:
-    async def script(call: Call) -> None:
+async def test_pushed_page_respects_max_bytes() -> None:
+    async with follow_call() as call:
         await call.send(start_request(max_bytes=1))
         await asyncio.gather(call.append("s", b"a"), call.append("s", b"b"))
         assert [list(response.page.bodies) for response in call.responses(1)] == [[], [b"a"], [b"b"]]
 
-    run_with_call(script)
 
-
-def test_cancel_ends_only_its_read() -> None:
-    async def script(call: Call) -> None:
+async def test_cancel_ends_only_its_read() -> None:
+    async with follow_call() as call:
         await call.send(start_request(1), start_request(2))
         await call.send(pb.FollowRequest(read_id=1, cancel=True), pb.FollowRequest(read_id=9, cancel=True))
         await call.append("s", b"x")
         assert (call.data(1), call.data(2), call.world.metrics.live_readers["follow"]) == (b"", b"x", 1)
-
-    run_with_call(script)
 
 
 @pytest.mark.parametrize(
@@ -120,39 +111,31 @@ def test_cancel_ends_only_its_read() -> None:
         ({"offset": f"{9:016d}_{9:016d}"}, pb.Error.OFFSET_GONE),
     ],
 )
-def test_invalid_start_fails_only_its_read(fields: dict[str, Any], code: int) -> None:
-    async def script(call: Call) -> None:
+async def test_invalid_start_fails_only_its_read(fields: dict[str, Any], code: int) -> None:
+    async with follow_call() as call:
         await call.send(start_request(1, **fields), start_request(2))
         await call.append("s", b"x")
         assert ([response.error.code for response in call.responses(1)], call.data(2)) == ([code], b"x")
 
-    run_with_call(script)
 
-
-def test_start_with_id_of_open_read_fails_the_call() -> None:
-    async def script(call: Call) -> None:
+async def test_start_with_id_of_open_read_fails_the_call() -> None:
+    async with follow_call() as call:
         await call.send(start_request(1), start_request(1))
         assert isinstance(call.task.exception(), BadRequest)
 
-    run_with_call(script)
-
 
 @pytest.mark.parametrize("limit", ["MAX_READS_PER_CALL", "MAX_READS_PER_NODE"])
-def test_rejects_read_beyond_limit(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rejects_read_beyond_limit(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follow, limit, 1)
-
-    async def script(call: Call) -> None:
+    async with follow_call() as call:
         await call.send(start_request(1), start_request(2), pb.FollowRequest(read_id=1, cancel=True), start_request(3))
         assert call.responses(2)[0].error.code == pb.Error.OVERLOADED
         assert call.responses(3)[0].page.up_to_date
 
-    run_with_call(script)
 
-
-def test_limits_reads_without_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_limits_reads_without_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follow, "MAX_ANONYMOUS_READS", 1)
-
-    async def script(call: Call) -> None:
+    async with follow_call() as call:
         count_read = call.handlers.follow_registry.count_read
         with ExitStack() as reads:
             for principal, reads_of_call in ((PUBLIC_PRINCIPAL, 0), (PUBLIC_PRINCIPAL, 0), (ANONYMOUS.principal, 1)):
@@ -160,12 +143,10 @@ def test_limits_reads_without_credentials(monkeypatch: pytest.MonkeyPatch) -> No
             with pytest.raises(Overloaded):
                 reads.enter_context(count_read(PUBLIC_PRINCIPAL, 1))
 
-    run_with_call(script)
-
 
 @pytest.mark.parametrize("body", [b"pushed", b"x" * 100 * KIB], ids=["pushed", "read from the store"])
-def test_catch_up_does_not_starve_read_at_tail(body: bytes) -> None:
-    async def script(call: Call) -> None:
+async def test_catch_up_does_not_starve_read_at_tail(body: bytes) -> None:
+    async with follow_call() as call:
         await call.append("s", bytes(MIB))
         await call.send(start_request(0, "t"))
         call.send_delay_s = 1
@@ -176,11 +157,9 @@ def test_catch_up_does_not_starve_read_at_tail(body: bytes) -> None:
         await asyncio.sleep(20)
         assert len(call.data(19)) == MIB
 
-    run_with_call(script)
 
-
-def test_blocked_call_buffers_bounded_data_and_loses_none() -> None:
-    async def script(call: Call) -> None:
+async def test_blocked_call_buffers_bounded_data_and_loses_none() -> None:
+    async with follow_call() as call:
         await call.send(*(start_request(read_id) for read_id in range(20)))
         call.send_delay_s = 5
         bodies = [bytes([number]) * 20 * KIB for number in range(20)]
@@ -191,20 +170,16 @@ def test_blocked_call_buffers_bounded_data_and_loses_none() -> None:
         await asyncio.sleep(6)
         assert {call.data(read_id) for read_id in range(20)} == {b"".join(bodies)}
 
-    run_with_call(script)
 
-
-def test_blocked_call_buffers_bounded_errors() -> None:
-    async def script(call: Call) -> None:
+async def test_blocked_call_buffers_bounded_errors() -> None:
+    async with follow_call() as call:
         call.send_delay_s = 5
         await call.send(*[start_request(path="")] * 8000)
         assert MIB < call.world.app.budget.unsent_bytes < 3 * follow.MAX_LANE_BYTES
 
-    run_with_call(script)
 
-
-def test_blocked_call_sends_nothing_new_after_policy_change() -> None:
-    async def script(call: Call) -> None:
+async def test_blocked_call_sends_nothing_new_after_policy_change() -> None:
+    async with follow_call() as call:
         call.send_delay_s = GRACE_PERIOD_S + 1
         await call.send(start_request())
         await call.append("s", b"queued")
@@ -213,15 +188,11 @@ def test_blocked_call_sends_nothing_new_after_policy_change() -> None:
             await call.task
         assert call.data(1) == b""
 
-    run_with_call(script)
 
-
-def test_open_read_renews_ttl() -> None:
-    async def script(call: Call) -> None:
+async def test_open_read_renews_ttl() -> None:
+    async with follow_call() as call:
         await call.world.streams.create(Create("ttl", "text/plain", 4, None, False, b"", None))
         await call.send(start_request(path="ttl"))
         await asyncio.sleep(20)
         await call.append("ttl", b"x")
         assert [list(response.page.bodies) for response in call.responses(1)] == [[], [b"x"]]
-
-    run_with_call(script)

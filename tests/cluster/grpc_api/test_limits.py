@@ -18,9 +18,10 @@ from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 from tests.cluster.grpc_api.harness import GrpcNode, grpc_node
 from tests.cluster.grpc_api.test_auth import make_authenticator, token_metadata
 from tests.cluster.http_server.harness import wait_until
-from tests.cluster.transport.harness import run
 from tests.support.raw_grpc import raw_grpc_connection
 from tests.support.virtual_time_node import append, create
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 HEAD, READ, WRITE = (f"/durable_streams.v1.Streams/{name}" for name in ("Head", "Read", "Write"))
 WATCH = "/grpc.health.v1.Health/Watch"
@@ -40,147 +41,113 @@ async def authenticated_head(stub: Any) -> None:
     await stub.Head(pb.HeadRequest(path="a"), metadata=token_metadata("read:a"))
 
 
-def test_limits_number_and_duration_of_slow_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_limits_number_and_duration_of_slow_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SLOW_REQUEST_THRESHOLD_S", 0)
-
-    async def scenario() -> None:
-        async with (
-            grpc_node(grpc_limits=GrpcLimits(unfinished_bytes=MIB)) as node,
-            raw_grpc_connection(node.target) as client,
-        ):
-            monkeypatch.setattr(limits, "SLOW_REQUEST_TIMEOUT_S", 0)
-            assert await client.status(client.open_call(HEAD)) == DEADLINE_EXCEEDED
-            monkeypatch.setattr(limits, "SLOW_REQUEST_TIMEOUT_S", 60)
-            client.open_call(HEAD)
-            assert await client.status(client.open_call(HEAD)) == RESOURCE_EXHAUSTED
-
-    run(scenario())
+    async with (
+        grpc_node(grpc_limits=GrpcLimits(unfinished_bytes=MIB)) as node,
+        raw_grpc_connection(node.target) as client,
+    ):
+        monkeypatch.setattr(limits, "SLOW_REQUEST_TIMEOUT_S", 0)
+        assert await client.status(client.open_call(HEAD)) == DEADLINE_EXCEEDED
+        monkeypatch.setattr(limits, "SLOW_REQUEST_TIMEOUT_S", 60)
+        client.open_call(HEAD)
+        assert await client.status(client.open_call(HEAD)) == RESOURCE_EXHAUSTED
 
 
-def test_aborts_call_without_request() -> None:
-    async def scenario() -> None:
-        async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
-            assert await channel.stream_unary(HEAD)(iter([])).code() is grpc.StatusCode.INTERNAL
-
-    run(scenario())
+async def test_aborts_call_without_request() -> None:
+    async with grpc_node() as node, grpc.aio.insecure_channel(node.target) as channel:
+        assert await channel.stream_unary(HEAD)(iter([])).code() is grpc.StatusCode.INTERNAL
 
 
-def test_unread_response_is_charged_until_it_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unread_response_is_charged_until_it_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(follow, "transfer_time_s", lambda _: 0)
-
-    async def scenario() -> None:
-        async with grpc_node(Limits(write_timeout_s=0.3)) as node, raw_grpc_connection(node.target) as client:
-            await node.create(body=bytes(MIB))
-            client.send_message(client.open_call(READ), pb.ReadRequest(path="s").SerializeToString())
-            await wait_until(lambda: node.handlers.budget.unsent_bytes > MIB)
-            await wait_until(lambda: node.handlers.budget.unsent_bytes == 0)
-
-    run(scenario())
+    async with grpc_node(Limits(write_timeout_s=0.3)) as node, raw_grpc_connection(node.target) as client:
+        await node.create(body=bytes(MIB))
+        client.send_message(client.open_call(READ), pb.ReadRequest(path="s").SerializeToString())
+        await wait_until(lambda: node.handlers.budget.unsent_bytes > MIB)
+        await wait_until(lambda: node.handlers.budget.unsent_bytes == 0)
 
 
-def test_rejects_invalid_token_before_the_request_arrives() -> None:
-    async def scenario() -> None:
-        async with secured() as node, raw_grpc_connection(node.target) as client:
-            assert await client.status(client.open_call(HEAD, [("authorization", "Bearer forged")])) == UNAUTHENTICATED
-            assert node.world.metrics.grpc_calls == {("Head", "UNAUTHENTICATED"): 1}
-            for _ in range(MAX_REJECTED_CALLS):
-                client.open_call("/unknown/Method")
-            await client.wait_closed()
-
-    run(scenario())
+async def test_rejects_invalid_token_before_the_request_arrives() -> None:
+    async with secured() as node, raw_grpc_connection(node.target) as client:
+        assert await client.status(client.open_call(HEAD, [("authorization", "Bearer forged")])) == UNAUTHENTICATED
+        assert node.world.metrics.grpc_calls == {("Head", "UNAUTHENTICATED"): 1}
+        for _ in range(MAX_REJECTED_CALLS):
+            client.open_call("/unknown/Method")
+        await client.wait_closed()
 
 
-def test_full_listener_evicts_unauthenticated_connections_only() -> None:
-    async def scenario() -> None:
-        async with secured(connections=2) as node, contextlib.AsyncExitStack() as stack:
+async def test_full_listener_evicts_unauthenticated_connections_only() -> None:
+    async with secured(connections=2) as node, contextlib.AsyncExitStack() as stack:
 
-            async def connect() -> grpc.aio.Channel:
-                return await stack.enter_async_context(grpc.aio.insecure_channel(node.target, OWN_CONNECTION))
+        async def connect() -> grpc.aio.Channel:
+            return await stack.enter_async_context(grpc.aio.insecure_channel(node.target, OWN_CONNECTION))
 
-            watches: list[Any] = []
-            for _ in range(2):
-                watches.append(HealthStub(await connect()).Watch(HealthCheckRequest()))
-                await watches[-1].read()
-            for watch in watches:
-                await authenticated_head(StreamsStub(await connect()))
-                assert await watch.code() is grpc.StatusCode.UNAVAILABLE
-            with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
-                await authenticated_head(StreamsStub(await connect()))
-
-    run(scenario())
+        watches: list[Any] = []
+        for _ in range(2):
+            watches.append(HealthStub(await connect()).Watch(HealthCheckRequest()))
+            await watches[-1].read()
+        for watch in watches:
+            await authenticated_head(StreamsStub(await connect()))
+            assert await watch.code() is grpc.StatusCode.UNAVAILABLE
+        with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
+            await authenticated_head(StreamsStub(await connect()))
 
 
-def test_calls_without_credentials_have_their_own_limit() -> None:
-    async def scenario() -> None:
-        async with secured(unauthenticated_calls=3) as node, raw_grpc_connection(node.target) as client:
-            calls = [client.open_call(method) for method in (WATCH, HEAD, WRITE, WATCH)]
-            assert await client.status(calls[-1]) == RESOURCE_EXHAUSTED
-            async with grpc.aio.insecure_channel(node.target, OWN_CONNECTION) as channel:
-                await HealthStub(channel).Check(HealthCheckRequest())
-                await authenticated_head(StreamsStub(channel))
-
-    run(scenario())
+async def test_calls_without_credentials_have_their_own_limit() -> None:
+    async with secured(unauthenticated_calls=3) as node, raw_grpc_connection(node.target) as client:
+        calls = [client.open_call(method) for method in (WATCH, HEAD, WRITE, WATCH)]
+        assert await client.status(calls[-1]) == RESOURCE_EXHAUSTED
+        async with grpc.aio.insecure_channel(node.target, OWN_CONNECTION) as channel:
+            await HealthStub(channel).Check(HealthCheckRequest())
+            await authenticated_head(StreamsStub(channel))
 
 
-def test_closes_anonymous_connection_that_holds_more_than_one_unfinished_message() -> None:
-    async def scenario() -> None:
-        async with secured() as node, raw_grpc_connection(node.target) as client:
-            for _ in range(3):
-                await client.send_unfinished_message(client.open_call(WRITE), 800 * KIB)
-            await client.wait_closed()
-            await authenticated_head(node.stub)
-
-    run(scenario())
+async def test_closes_anonymous_connection_that_holds_more_than_one_unfinished_message() -> None:
+    async with secured() as node, raw_grpc_connection(node.target) as client:
+        for _ in range(3):
+            await client.send_unfinished_message(client.open_call(WRITE), 800 * KIB)
+        await client.wait_closed()
+        await authenticated_head(node.stub)
 
 
-def test_ends_write_calls_when_unfinished_messages_exceed_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ends_write_calls_when_unfinished_messages_exceed_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write, "DRAIN_TIMEOUT_S", 0.01)
-
-    async def scenario() -> None:
-        async with secured(unfinished_bytes=2 * MIB) as node, raw_grpc_connection(node.target) as client:
-            bystander = node.stub.Write(metadata=token_metadata("append:a"))
-            await bystander.initial_metadata()
-            calls = [client.open_call(WRITE, token_metadata("append:a")) for _ in range(3)]
-            for call in calls:
-                await client.send_unfinished_message(call, 800 * KIB)
-            assert [await client.status(call) for call in calls] == [OK] * 3
-            assert not bystander.done()
-            bystander.cancel()
-
-    run(scenario())
+    async with secured(unfinished_bytes=2 * MIB) as node, raw_grpc_connection(node.target) as client:
+        bystander = node.stub.Write(metadata=token_metadata("append:a"))
+        await bystander.initial_metadata()
+        calls = [client.open_call(WRITE, token_metadata("append:a")) for _ in range(3)]
+        for call in calls:
+            await client.send_unfinished_message(call, 800 * KIB)
+        assert [await client.status(call) for call in calls] == [OK] * 3
+        assert not bystander.done()
+        bystander.cancel()
 
 
-def test_unread_anonymous_responses_have_their_own_limit() -> None:
-    async def scenario() -> None:
-        async with (
-            grpc_node(Limits(), make_authenticator()) as node,
-            raw_grpc_connection(node.target) as client,
-        ):
-            await node.world.streams.create(create("public/a"))
-            await node.world.streams.append(append("public/a", bytes(3 * MIB)))
-            request = pb.ReadRequest(path="public/a")
-            client.send_message(client.open_call(READ), request.SerializeToString())
-            await wait_until(lambda: node.handlers.budget.unsent_bytes > MIB)
-            with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):
-                await node.stub.Read(request)
-            assert (await node.stub.Read(request, metadata=token_metadata("read:*"))).bodies
-
-    run(scenario())
+async def test_unread_anonymous_responses_have_their_own_limit() -> None:
+    async with (
+        grpc_node(Limits(), make_authenticator()) as node,
+        raw_grpc_connection(node.target) as client,
+    ):
+        await node.world.streams.create(create("public/a"))
+        await node.world.streams.append(append("public/a", bytes(3 * MIB)))
+        request = pb.ReadRequest(path="public/a")
+        client.send_message(client.open_call(READ), request.SerializeToString())
+        await wait_until(lambda: node.handlers.budget.unsent_bytes > MIB)
+        with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):
+            await node.stub.Read(request)
+        assert (await node.stub.Read(request, metadata=token_metadata("read:*"))).bodies
 
 
-def test_flow_control_window_is_fixed_and_needs_no_pings() -> None:
+async def test_flow_control_window_is_fixed_and_needs_no_pings() -> None:
     """Regression: on a narrow link, the ping that sizes the window timed out and closed a healthy connection."""
-
-    async def scenario() -> None:
-        async with (
-            grpc_node(grpc_limits=GrpcLimits(keepalive_s=3600)) as node,
-            raw_grpc_connection(node.target) as client,
-        ):
-            await node.world.streams.create(create("a"))
-            for _ in range(3):  # A ping for the first request would arrive before the last response.
-                call = client.open_call(HEAD)
-                client.send_message(call, pb.HeadRequest(path="a").SerializeToString())
-                assert await client.status(call) == OK
-            assert (client.pings_received, client.initial_window_bytes) == (0, MIB)
-
-    run(scenario())
+    async with (
+        grpc_node(grpc_limits=GrpcLimits(keepalive_s=3600)) as node,
+        raw_grpc_connection(node.target) as client,
+    ):
+        await node.world.streams.create(create("a"))
+        for _ in range(3):  # A ping for the first request would arrive before the last response.
+            call = client.open_call(HEAD)
+            client.send_message(call, pb.HeadRequest(path="a").SerializeToString())
+            assert await client.status(call) == OK
+        assert (client.pings_received, client.initial_window_bytes) == (0, MIB)

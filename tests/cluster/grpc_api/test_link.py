@@ -36,9 +36,8 @@ from durable_streams_cluster.streams.commands import (
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.cluster.auth.factories import SIGNING_KEY, async_test
-from tests.cluster.gateway.fake_channel import GatewayFixture
-from tests.cluster.gateway.harness import run_with_gateway
+from tests.cluster.auth.factories import SIGNING_KEY
+from tests.cluster.gateway.harness import running_gateway
 from tests.cluster.grpc_api.harness import LIMITS, GrpcNode, grpc_node
 from tests.cluster.grpc_api.test_auth import make_authenticator
 from tests.cluster.http_server.harness import wait_until
@@ -71,7 +70,6 @@ async def client_for(node: GrpcNode, token: Token | None = None) -> AsyncIterato
             await client.aclose()
 
 
-@async_test
 async def test_carries_small_and_large_messages_and_counts_appends() -> None:
     async with grpc_node() as node, client_for(node) as client:
         bodies = [b"x" * size for size in (1, 290 * KIB, 1, 40 * KIB)]
@@ -88,7 +86,6 @@ async def test_carries_small_and_large_messages_and_counts_appends() -> None:
     ("scopes", "expected"),
     [(None, "no token"), (["all:*", "admin"], "scope: all:__ds/"), (["all:__ds/", "read:*"], r"scope: all:\*")],
 )
-@async_test
 async def test_requires_the_scopes_of_a_gateway(scopes: list[str] | None, expected: str) -> None:
     token = tokens.mint(SIGNING_KEY, allow=scopes) if scopes else None
     async with grpc_node(authenticator=make_authenticator()) as node, dialer_for(node, token) as dial:
@@ -96,14 +93,12 @@ async def test_requires_the_scopes_of_a_gateway(scopes: list[str] | None, expect
             await dial(0, node.target)
 
 
-@async_test
 async def test_refuses_a_node_of_another_deployment() -> None:
     async with grpc_node() as node, dialer_for(node, cluster="c-2") as dial:
         with pytest.raises(ConnectionError, match="belongs to deployment c-1, not to c-2"):
             await dial(0, node.target)
 
 
-@async_test
 async def test_refuses_a_shard_that_does_not_exist() -> None:
     async with grpc_node() as node, dialer_for(node) as dial:
         with pytest.raises(ConnectionError, match="ds-shard"):
@@ -111,7 +106,6 @@ async def test_refuses_a_shard_that_does_not_exist() -> None:
 
 
 @pytest.mark.slow
-@async_test
 async def test_replaces_the_link_of_an_expiring_token_without_failing_a_write() -> None:
     def token() -> str:
         return tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES, ttl_s=0.5)
@@ -138,7 +132,6 @@ class IgnoringObserver:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["expiry", "revocation"])
-@async_test
 async def test_ends_a_link_whose_client_ignores_the_end_of_its_token(cause: str) -> None:
     authenticator = make_authenticator()
     token = tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES, ttl_s=0.5 if cause == "expiry" else 600)
@@ -176,8 +169,9 @@ INVALID_COMMANDS: list[WriteCommand] = [
 ]
 
 
-def test_rejects_requests_that_no_client_can_make() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+@pytest.mark.loop("virtual")
+async def test_rejects_requests_that_no_client_can_make() -> None:
+    async with running_gateway() as gateway:
         for command in INVALID_COMMANDS:
             with pytest.raises(BadRequest):
                 await gateway.client._writes.submit(command)
@@ -188,5 +182,3 @@ def test_rejects_requests_that_no_client_can_make() -> None:
             await gateway.streams.list_streams("", "", 10**6)
         assert isinstance(await gateway.streams.append(append("s")), Appended)
         assert gateway.node.call_counts["Link"] == 1
-
-    run_with_gateway(script)

@@ -1,7 +1,8 @@
 """``Write`` and ``Follow`` calls that use several shards while one of them is down, in virtual time."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 from unittest.mock import Mock
 
@@ -17,7 +18,9 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS
 from tests.cluster.grpc_api.harness import append_request, handlers_for, start_request
 from tests.support.sharded import Deployment, running_shards
-from tests.support.virtual_time_node import append, create, simulate
+from tests.support.virtual_time_node import append, create
+
+pytestmark = pytest.mark.loop("virtual")
 
 BEFORE_TIMEOUT_S, AFTER_TIMEOUT_S = 1, 8
 """Durations on either side of the five seconds for which a request waits for a shard."""
@@ -60,19 +63,17 @@ class Call:
         return page.content
 
 
-def run_call(method: str, script: Callable[[Call], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            call = Call(deployment, method)
-            for path in (call.healthy, call.remote):
-                await call.router.create(create(path))
-                await call.router.append(append(path, b"a"))
-            await script(call)
-            assert not call.task.done()
-            call.task.cancel()
-            await asyncio.wait({call.task})
-
-    simulate(main)
+@asynccontextmanager
+async def open_call(method: str) -> AsyncIterator[Call]:
+    async with running_shards(2) as deployment:
+        call = Call(deployment, method)
+        for path in (call.healthy, call.remote):
+            await call.router.create(create(path))
+            await call.router.append(append(path, b"a"))
+        yield call
+        assert not call.task.done()
+        call.task.cancel()
+        await asyncio.wait({call.task})
 
 
 def fork_request(request_id: int, path: str, source: str, body: bytes = b"b") -> pb.WriteRequest:
@@ -81,8 +82,8 @@ def fork_request(request_id: int, path: str, source: str, body: bytes = b"b") ->
     )
 
 
-def test_lookups_on_down_shard_do_not_delay_other_writes() -> None:
-    async def script(call: Call) -> None:
+async def test_lookups_on_down_shard_do_not_delay_other_writes() -> None:
+    async with open_call("write") as call:
         call.deployment.cut(1)
         invalid_json = pb.AppendRequest(path=call.deployment.path_on(1, "json"), content_type="application/json")
         invalid_json.body = b"{"
@@ -96,11 +97,9 @@ def test_lookups_on_down_shard_do_not_delay_other_writes() -> None:
         await asyncio.sleep(AFTER_TIMEOUT_S - BEFORE_TIMEOUT_S)
         assert call.results == {1: "UNAVAILABLE", 2: "UNAVAILABLE", 3: "UNAVAILABLE", 4: "append"}
 
-    run_call("write", script)
 
-
-def test_writes_keep_their_order_behind_a_waiting_fork() -> None:
-    async def script(call: Call) -> None:
+async def test_writes_keep_their_order_behind_a_waiting_fork() -> None:
+    async with open_call("write") as call:
         call.deployment.cut(1)
         await call.write(fork_request(1, call.fork, call.remote), append_request(2, b"c", call.fork))
         call.deployment.heal(1)
@@ -109,33 +108,26 @@ def test_writes_keep_their_order_behind_a_waiting_fork() -> None:
         await call.write(append_request(4, b"e", call.fork))
         assert await call.content(call.fork) == b"abcde"
 
-    run_call("write", script)
 
-
-def test_fork_excludes_later_appends_to_its_source() -> None:
-    async def script(call: Call) -> None:
+async def test_fork_excludes_later_appends_to_its_source() -> None:
+    async with open_call("write") as call:
         await call.write(fork_request(1, call.fork, call.healthy), append_request(2, b"later", call.healthy))
         assert (await call.content(call.fork), await call.content(call.healthy)) == (b"ab", b"alater")
 
-    run_call("write", script)
 
-
-def test_reading_pauses_while_too_many_bytes_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reading_pauses_while_too_many_bytes_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(write, "MAX_HELD_BYTES", 100)
-
-    async def script(call: Call) -> None:
+    async with open_call("write") as call:
         call.deployment.cut(1)
         await call.write(fork_request(1, call.fork, call.remote, 101 * b"x"), append_request(2, b"b", call.healthy))
         assert not call.results
         await asyncio.sleep(AFTER_TIMEOUT_S)
         assert call.results == {1: "UNAVAILABLE", 2: "append"}
 
-    run_call("write", script)
-
 
 @pytest.mark.parametrize("returns", [False, True])
-def test_read_of_data_on_down_shard_does_not_delay_other_reads(returns: bool) -> None:
-    async def script(call: Call) -> None:
+async def test_read_of_data_on_down_shard_does_not_delay_other_reads(returns: bool) -> None:
+    async with open_call("follow") as call:
         await call.router.create(replace(create(call.fork), fork=Fork(call.remote, None, 0)))
         call.deployment.cut(1)
         call.batches.put_nowait(
@@ -148,5 +140,3 @@ def test_read_of_data_on_down_shard_does_not_delay_other_reads(returns: bool) ->
         await asyncio.sleep(AFTER_TIMEOUT_S)
         (_, last) = call.responses
         assert last.page.bodies == [b"a"] if returns else last.error.code == pb.Error.UNAVAILABLE
-
-    run_call("follow", script)

@@ -16,7 +16,6 @@ from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.http_api.admin import documents
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeResponse
-from tests.cluster.auth.factories import async_test
 from tests.cluster.server.access_harness import auth_file, running_deployment
 
 STATUS, TRANSFER = "/v1/admin/status", "/v1/admin/transfer-leadership"
@@ -38,7 +37,6 @@ def change_membership(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     return mock
 
 
-@async_test
 async def test_status_reports_shards_nodes_and_traffic() -> None:
     async with mounted(node="solo") as client:
         await client.put("/v1/stream/a", headers=JSON)
@@ -65,7 +63,6 @@ def test_unknown_values_of_unreachable_member_are_null() -> None:
     assert {node[key] for key in ("version", "diskFreeBytes", "traffic")} == {None}
 
 
-@async_test
 async def test_transfer_maps_each_result_to_a_status(change_membership: AsyncMock) -> None:
     async with mounted() as client:
         for name, status in (("DONE", 200), ("REJECTED", 409), ("NO_LEADER", 503), ("UNKNOWN", 504)):
@@ -78,14 +75,12 @@ async def test_transfer_maps_each_result_to_a_status(change_membership: AsyncMoc
         assert change_membership.call_args.args[0].WhichOneof("change") == "transfer"
 
 
-@async_test
 async def test_rejects_transfer_of_unknown_shard() -> None:
     async with mounted() as client:
         response = await client.post(TRANSFER, json={"shard": 1})
     assert (response.status_code, response.json()["error"]["field"]) == (400, "shard")
 
 
-@async_test
 async def test_rejects_invalid_transfer(change_membership: AsyncMock) -> None:
     cases = {
         b'{"shard":-1}': "shard",
@@ -109,7 +104,6 @@ async def test_rejects_invalid_transfer(change_membership: AsyncMock) -> None:
 
 
 @pytest.mark.parametrize("cors_origins", ["*", "http://evil.test"])
-@async_test
 async def test_rejects_other_origins_and_rebound_hosts(cors_origins: str, change_membership: AsyncMock) -> None:
     attacks = [
         ({"origin": "http://evil.test"}, "Origin"),
@@ -131,7 +125,6 @@ async def test_rejects_other_origins_and_rebound_hosts(cors_origins: str, change
     change_membership.assert_not_called()
 
 
-@async_test
 async def test_accepts_own_pages_and_hides_responses_from_other_origins() -> None:
     own = [
         {},
@@ -149,7 +142,6 @@ async def test_accepts_own_pages_and_hides_responses_from_other_origins() -> Non
             assert response.headers["cross-origin-resource-policy"] == "same-origin"
 
 
-@async_test
 async def test_whoami_grants_everything_without_authentication() -> None:
     async with mounted() as client:
         caller = (await client.get("/v1/whoami")).json()
@@ -159,7 +151,6 @@ async def test_whoami_grants_everything_without_authentication() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["node", "gateway"])
-@async_test
 async def test_credentials_decide_what_the_caller_sees(server: str, tmp_path: Path) -> None:
     async with running_deployment(tmp_path) as deployment:
         url, tenant = deployment.urls[server], deployment.new_tenant(server)

@@ -10,9 +10,10 @@ from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.http_api import bodies, codings
 from tests.cluster.auth.factories import POLICY
 from tests.cluster.http_api.test_auth import AuthenticatedApp, token
-from tests.cluster.http_server.harness import async_test
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import content, start_node
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 LIMITS = Limits(max_append_bytes=3 * MIB, max_inflight_bytes=3 * MIB)
 BOMB = gzip.compress(bytes(4 * MIB))
@@ -34,7 +35,6 @@ async def send(server: AuthenticatedApp, body: bytes, method: str = "POST", *ext
 
 
 @pytest.mark.parametrize("size", [1, 100 * KIB, 3 * MIB])
-@async_test
 async def test_stores_decompressed_content(size: int) -> None:
     server = await start()
     response = await send(server, gzip.compress(b"x" * size))
@@ -43,7 +43,6 @@ async def test_stores_decompressed_content(size: int) -> None:
     assert (await content(server.world, "s")).startswith(b"first")
 
 
-@async_test
 async def test_rejects_oversized_or_truncated_content_and_stores_nothing() -> None:
     server = await start()
     for body, status, message in [
@@ -56,12 +55,10 @@ async def test_rejects_oversized_or_truncated_content_and_stores_nothing() -> No
     assert server.app._bodies._used_bytes == 0
 
 
-@async_test
 async def test_close_needs_no_gzip_body() -> None:
     assert (await send(await start(), b"", "POST", (b"stream-closed", b"true"))).status == 204
 
 
-@async_test
 async def test_content_counts_against_the_body_budget() -> None:
     server = await start()
     server.app._bodies.reserve(2 * MIB)
@@ -70,13 +67,11 @@ async def test_content_counts_against_the_body_budget() -> None:
 
 
 @pytest.mark.parametrize(("body", "status"), [(gzip.compress(bytes(3 * MIB)), 204), (BOMB, 413)], ids=["valid", "bomb"])
-@async_test
 async def test_content_counts_against_the_rate_limit(body: bytes, status: int) -> None:
     server = await start('[limits]\nappend-bytes-per-second = "20KiB"')
     assert [(await send(server, body)).status for _ in range(2)] == [status, 429]
 
 
-@async_test
 async def test_queued_bombs_are_not_decompressed_after_the_rate_limit_is_exceeded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -3,7 +3,9 @@
 import pytest
 
 from tests.cluster.features.yjs.test_auth import DOC, AuthenticatedYjsApp
-from tests.support.virtual_time_node import simulate, start_node
+from tests.support.virtual_time_node import start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 CODINGS = [
     ("transfer-encoding: gzip, chunked", 415),
@@ -23,21 +25,15 @@ async def send(server: AuthenticatedYjsApp, line: str, headers: str) -> int | No
 
 
 @pytest.mark.parametrize("line", ROUTES)
-def test_rejects_body_that_is_not_the_content(line: str) -> None:
-    async def main() -> None:
-        server = AuthenticatedYjsApp(await start_node())
-        for create in ("PUT /v1/stream/s", f"PUT {DOC}"):
-            assert await send(server, create, "transfer-encoding: Chunked") == 201
-        assert [(headers, await send(server, line, headers)) for headers, _ in CODINGS] == CODINGS
-
-    simulate(main)
+async def test_rejects_body_that_is_not_the_content(line: str) -> None:
+    server = AuthenticatedYjsApp(await start_node())
+    for create in ("PUT /v1/stream/s", f"PUT {DOC}"):
+        assert await send(server, create, "transfer-encoding: Chunked") == 201
+    assert [(headers, await send(server, line, headers)) for headers, _ in CODINGS] == CODINGS
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST", "DELETE"])
-def test_yjs_rejects_if_match(method: str) -> None:
-    async def main() -> None:
-        server = AuthenticatedYjsApp(await start_node())
-        assert (await server.request(f"PUT {DOC}", "all:*")).status == 201
-        assert await send(server, f"{method} {DOC}", f"if-match: {9:016d}_{9:016d}") == 400
-
-    simulate(main)
+async def test_yjs_rejects_if_match(method: str) -> None:
+    server = AuthenticatedYjsApp(await start_node())
+    assert (await server.request(f"PUT {DOC}", "all:*")).status == 201
+    assert await send(server, f"{method} {DOC}", f"if-match: {9:016d}_{9:016d}") == 400

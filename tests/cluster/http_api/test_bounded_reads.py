@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -12,7 +11,9 @@ from durable_streams_cluster.streams.offsets import START, Offset
 from tests.regression.http_helpers import close, get, post, put, sse_events, start_request, stream_url
 from tests.support.asgi import Exchange
 from tests.support.http_stack import http_app
-from tests.support.virtual_time_node import WALL_START_MS, World, append, settle, simulate, start_node
+from tests.support.virtual_time_node import WALL_START_MS, World, append, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 FLAGS = ("at-start", "up-to-date", "closed")
 
@@ -32,18 +33,14 @@ def describe(exchange: Exchange) -> tuple[str, str | None, str]:
     return exchange.body.decode(), start.decode() if start else None, flags
 
 
-def run(main: Callable[[World], Awaitable[None]]) -> None:
+async def start_node_with_letters() -> World:
     """Run ``main`` on a node whose stream ``s`` received one of the letters a to e in each of the seconds 1 to 5."""
-
-    async def prepare() -> None:
-        world = await start_node()
-        await put(world, "s")
-        for letter in "abcde":
-            await asyncio.sleep(1)
-            await post(world, "s", letter)
-        await main(world)
-
-    simulate(prepare)
+    world = await start_node()
+    await put(world, "s")
+    for letter in "abcde":
+        await asyncio.sleep(1)
+        await post(world, "s", letter)
+    return world
 
 
 @pytest.mark.parametrize(
@@ -69,12 +66,10 @@ def run(main: Callable[[World], Awaitable[None]]) -> None:
         (f"offset=now&since={second(0)}", "", None, "up-to-date closed"),
     ],
 )
-def test_selects_range(query: str, body: str, start: int | None, flags: str) -> None:
-    async def main(world: World) -> None:
-        await close(world, "s")
-        assert describe(await get(world, "s", query)) == (body, None if start is None else at(start), flags)
-
-    run(main)
+async def test_selects_range(query: str, body: str, start: int | None, flags: str) -> None:
+    world = await start_node_with_letters()
+    await close(world, "s")
+    assert describe(await get(world, "s", query)) == (body, None if start is None else at(start), flags)
 
 
 @pytest.mark.parametrize(
@@ -96,71 +91,59 @@ def test_selects_range(query: str, body: str, start: int | None, flags: str) -> 
     ],
     ids=lambda text: text[:40],
 )
-def test_rejects_invalid_parameters(query: str, message: str) -> None:
-    async def main(world: World) -> None:
-        response = await get(world, "s", query)
-        error = json.loads(response.body)["error"]
-        assert (response.status, error["field"]) == (400, message.split(maxsplit=1)[0])
-        assert error["message"].startswith(message)
-
-    run(main)
+async def test_rejects_invalid_parameters(query: str, message: str) -> None:
+    world = await start_node_with_letters()
+    response = await get(world, "s", query)
+    error = json.loads(response.body)["error"]
+    assert (response.status, error["field"]) == (400, message.split(maxsplit=1)[0])
+    assert error["message"].startswith(message)
 
 
-def test_only_backward_pages_may_be_reused_without_revalidation() -> None:
-    async def main(world: World) -> None:
-        world.app = http_app(world.streams, world.limits, world.clock, world.metrics, cache_all_pages=True)
-        for query in ("tail=4&limit=1", "tail=1&live=long-poll", f"since={second(2)}&limit=1"):
-            assert (await get(world, "s", query)).header(b"cache-control") == b"no-cache"
-        assert b"max-age" in ((await get(world, "s", f"tail=1&before={at(2)}")).header(b"cache-control") or b"")
-
-    run(main)
+async def test_only_backward_pages_may_be_reused_without_revalidation() -> None:
+    world = await start_node_with_letters()
+    world.app = http_app(world.streams, world.limits, world.clock, world.metrics, cache_all_pages=True)
+    for query in ("tail=4&limit=1", "tail=1&live=long-poll", f"since={second(2)}&limit=1"):
+        assert (await get(world, "s", query)).header(b"cache-control") == b"no-cache"
+    assert b"max-age" in ((await get(world, "s", f"tail=1&before={at(2)}")).header(b"cache-control") or b"")
 
 
-def test_etag_changes_when_trimming_makes_a_page_the_first() -> None:
-    async def main(world: World) -> None:
-        query = f"tail=1&before={at(2)}"
-        condition = f"if-none-match: {((await get(world, 's', query)).header(b'etag') or b'').decode()}"
-        assert (await get(world, "s", query, condition)).status == 304
-        await world.driver.group.propose(Trim("s", 1, 1), 0)
-        assert describe(await get(world, "s", query, condition)) == ("b", at(1), "at-start")
-
-    run(main)
+async def test_etag_changes_when_trimming_makes_a_page_the_first() -> None:
+    world = await start_node_with_letters()
+    query = f"tail=1&before={at(2)}"
+    condition = f"if-none-match: {((await get(world, 's', query)).header(b'etag') or b'').decode()}"
+    assert (await get(world, "s", query, condition)).status == 304
+    await world.driver.group.propose(Trim("s", 1, 1), 0)
+    assert describe(await get(world, "s", query, condition)) == ("b", at(1), "at-start")
 
 
-def test_limit_bounds_the_page_that_ends_a_long_poll() -> None:
-    async def main(world: World) -> None:
-        await put(world, "empty")
-        poll = await start_request(world, f"GET {stream_url('empty')}?tail=5&limit=2&live=long-poll")
-        await asyncio.gather(*(world.streams.append(append("empty", body)) for body in (b"x", b"y", b"z")))
-        await poll.finish()
-        assert describe(poll) == ("xy", at(0), "at-start")
-
-    run(main)
+async def test_limit_bounds_the_page_that_ends_a_long_poll() -> None:
+    world = await start_node_with_letters()
+    await put(world, "empty")
+    poll = await start_request(world, f"GET {stream_url('empty')}?tail=5&limit=2&live=long-poll")
+    await asyncio.gather(*(world.streams.append(append("empty", body)) for body in (b"x", b"y", b"z")))
+    await poll.finish()
+    assert describe(poll) == ("xy", at(0), "at-start")
 
 
-def test_sse_reports_its_start_once_and_limits_every_event() -> None:
-    async def main(world: World) -> None:
-        reader = await start_request(world, f"GET {stream_url('s')}?tail=3&limit=2&live=sse")
-        await asyncio.gather(*(world.streams.append(append("s", body)) for body in (b"x", b"y", b"z")))
-        await settle()
-        await close(world, "s")
-        await reader.finish()
-        events = sse_events(reader)
-        assert [text for kind, text in events if kind == "data"] == ["cd", "e", "xy", "z"]
-        starts = [fields.get("streamStartOffset") for kind, fields in events if kind == "control"]
-        assert starts == [at(2), None, None, None, None]
-        assert describe(reader)[1] == at(2)
-
-    run(main)
+async def test_sse_reports_its_start_once_and_limits_every_event() -> None:
+    world = await start_node_with_letters()
+    reader = await start_request(world, f"GET {stream_url('s')}?tail=3&limit=2&live=sse")
+    await asyncio.gather(*(world.streams.append(append("s", body)) for body in (b"x", b"y", b"z")))
+    await settle()
+    await close(world, "s")
+    await reader.finish()
+    events = sse_events(reader)
+    assert [text for kind, text in events if kind == "data"] == ["cd", "e", "xy", "z"]
+    starts = [fields.get("streamStartOffset") for kind, fields in events if kind == "control"]
+    assert starts == [at(2), None, None, None, None]
+    assert describe(reader)[1] == at(2)
 
 
-def test_listed_times_sort_as_strings() -> None:
-    async def main(world: World) -> None:
-        await asyncio.sleep(0.5)
-        await put(world, "t")
-        await post(world, "t", "a")
-        earlier, later = json.loads((await get(world, "", "prefix=")).body)["streams"]
-        assert earlier["lastAppendAt"].endswith(".000Z")
-        assert earlier["lastAppendAt"] < later["lastAppendAt"]
-
-    run(main)
+async def test_listed_times_sort_as_strings() -> None:
+    world = await start_node_with_letters()
+    await asyncio.sleep(0.5)
+    await put(world, "t")
+    await post(world, "t", "a")
+    earlier, later = json.loads((await get(world, "", "prefix=")).body)["streams"]
+    assert earlier["lastAppendAt"].endswith(".000Z")
+    assert earlier["lastAppendAt"] < later["lastAppendAt"]

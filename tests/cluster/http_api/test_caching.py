@@ -12,7 +12,9 @@ from durable_streams_cluster.streams.offsets import START, Offset
 from tests.support import asgi
 from tests.support.http_stack import http_app
 from tests.support.records import separate_records
-from tests.support.virtual_time_node import simulate, start_node
+from tests.support.virtual_time_node import start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 EPOCH, INTERVAL = caching.CURSOR_EPOCH_MS, caching.CURSOR_INTERVAL_MS
 WALL_MS = st.integers(0, 4_102_444_800_000)
@@ -173,20 +175,13 @@ async def create_and_read(query: str, *, delay_s: float = 0, cache_all_pages: bo
 
 
 @pytest.mark.parametrize("query", ["offset=-1", "offset=-1&live=long-poll"])
-def test_application_can_cache_all_pages(query: str) -> None:
-    async def main() -> None:
-        assert (await create_and_read(query, cache_all_pages=True))[b"cache-control"] == CACHEABLE
-
-    simulate(main)
+async def test_application_can_cache_all_pages(query: str) -> None:
+    assert (await create_and_read(query, cache_all_pages=True))[b"cache-control"] == CACHEABLE
 
 
-def test_etag_differs_in_new_cluster() -> None:
+async def test_etag_differs_in_new_cluster() -> None:
     """Otherwise a browser would keep its copy after a development server restarts with an empty data directory."""
-
-    async def main() -> None:
-        assert (await create_and_read(""))[b"etag"] != (await create_and_read("", delay_s=1))[b"etag"]
-
-    simulate(main)
+    assert (await create_and_read(""))[b"etag"] != (await create_and_read("", delay_s=1))[b"etag"]
 
 
 @pytest.mark.parametrize(

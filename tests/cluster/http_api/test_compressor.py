@@ -18,8 +18,9 @@ from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.responses import Response
 from tests.cluster.http_api.test_fast_path_read import get, page, round_trip, serve_fast_path
 from tests.cluster.http_api.test_protocol_scripts import build_app
-from tests.cluster.http_server.harness import async_test
 from tests.support.virtual_time_node import start_node
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 TEXT = b"token " * 1000
 NOISE = Random(1).randbytes(4 * KIB)
@@ -43,7 +44,6 @@ def compressions(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize("is_synchronous", [True, False])
-@async_test
 async def test_each_coding_has_its_own_etag_and_is_compressed_once(
     is_synchronous: bool, compressions: list[str]
 ) -> None:
@@ -71,7 +71,6 @@ async def test_each_coding_has_its_own_etag_and_is_compressed_once(
 @pytest.mark.parametrize(
     ("content", "attempts"), [(b"", 0), (b"a" * 100, 0), (NOISE, 1)], ids=["empty", "small", "noise"]
 )
-@async_test
 async def test_small_or_incompressible_page_is_compressed_only_if_identity_is_refused(
     content: bytes, attempts: int, compressions: list[str]
 ) -> None:
@@ -89,7 +88,6 @@ async def test_small_or_incompressible_page_is_compressed_only_if_identity_is_re
         assert (status, json.loads(body)["error"]["code"]) == (406, "not_acceptable")
 
 
-@async_test
 async def test_concurrent_readers_share_one_compression_even_if_the_first_is_cancelled(compressions: list[str]) -> None:
     budget, shared = ResponseBudget(Limits()), page(TEXT)
     compressor = ResponseCompressor(budget)
@@ -103,14 +101,12 @@ async def test_concurrent_readers_share_one_compression_even_if_the_first_is_can
     assert (compressions, budget.unsent_bytes) == (["gzip"], 0)
 
 
-@async_test
 async def test_rejects_compression_beyond_the_response_budget() -> None:
     compressor = ResponseCompressor(ResponseBudget(Limits(max_unsent_bytes=256 * KIB)))
     jobs = [compressor.compress(Response(200, [], bytes([byte]) * 100 * KIB), GZIP) for byte in range(3)]
     assert list(map(type, await asyncio.gather(*jobs, return_exceptions=True))) == [Response, Response, Overloaded]
 
 
-@async_test
 async def test_compressed_forms_of_a_page_take_at_most_its_size() -> None:
     compressor, content = ResponseCompressor(ResponseBudget(Limits())), NOISE + bytes(KIB)
     shared = page(content)
@@ -120,7 +116,6 @@ async def test_compressed_forms_of_a_page_take_at_most_its_size() -> None:
     assert 0 < sum(map(len, shared.encoded.values())) <= shared.size
 
 
-@async_test
 async def test_compresses_pages_listings_and_views_but_not_live_reads() -> None:
     app = build_app(await start_node())
     events = [{"type": "t", "key": str(key), "value": 1, "headers": {"operation": "insert"}} for key in range(50)]
@@ -138,7 +133,6 @@ async def test_compresses_pages_listings_and_views_but_not_live_reads() -> None:
             assert (live.status_code, live.headers.get("content-encoding")) == (200, None)
 
 
-@async_test
 async def test_variants_of_a_page_are_cached_separately(compressions: list[str]) -> None:
     compressor, shared = ResponseCompressor(ResponseBudget(Limits())), page(TEXT)
     for variant, body in 2 * [("", TEXT), ("snapshot", TEXT[2:])]:
@@ -147,7 +141,6 @@ async def test_variants_of_a_page_are_cached_separately(compressions: list[str])
     assert compressions == ["gzip", "gzip"]
 
 
-@async_test
 async def test_openapi_description_is_compressed_once_per_coding(compressions: list[str]) -> None:
     app = build_app(await start_node())
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://h") as client:

@@ -1,7 +1,5 @@
 """Credentialed CORS of an embedded node. ``http_server/test_server.py`` covers the listener."""
 
-import asyncio
-
 import httpx
 import pytest
 
@@ -21,24 +19,21 @@ MINE, OTHER = "https://mine.test", "https://other.test"
         (["*"], MINE, ("*", None, None)),
     ],
 )
-def test_allows_credentials_only_for_listed_origin(
+async def test_allows_credentials_only_for_listed_origin(
     origins: list[str], origin: str, expected: tuple[str | None, ...]
 ) -> None:
-    async def main() -> None:
-        node = EmbeddedNode(None, cors_origins=origins)
-        transport = httpx.ASGITransport(node.asgi)
-        async with httpx.AsyncClient(transport=transport, base_url="http://h", headers={"origin": origin}) as client:
-            responses = [await client.get("/v1/stream/s")]
-            async with node:
-                responses += [await client.request(method, "/v1/stream/s") for method in ("OPTIONS", "GET", "PUT")]
-                read = await client.get("/v1/stream/s")
-        assert read.headers.get_list("vary") == ["accept-encoding, origin" if expected[2] else "accept-encoding"]
-        assert [response.status_code for response in responses] == [503, 204, 404, 201]
-        for response in responses:
-            names = ("access-control-allow-origin", "access-control-allow-credentials", "vary")
-            assert tuple(map(response.headers.get, names)) == expected
-
-    asyncio.run(main())
+    node = EmbeddedNode(None, cors_origins=origins)
+    transport = httpx.ASGITransport(node.asgi)
+    async with httpx.AsyncClient(transport=transport, base_url="http://h", headers={"origin": origin}) as client:
+        responses = [await client.get("/v1/stream/s")]
+        async with node:
+            responses += [await client.request(method, "/v1/stream/s") for method in ("OPTIONS", "GET", "PUT")]
+            read = await client.get("/v1/stream/s")
+    assert read.headers.get_list("vary") == ["accept-encoding, origin" if expected[2] else "accept-encoding"]
+    assert [response.status_code for response in responses] == [503, 204, 404, 201]
+    for response in responses:
+        names = ("access-control-allow-origin", "access-control-allow-credentials", "vary")
+        assert tuple(map(response.headers.get, names)) == expected
 
 
 @pytest.mark.parametrize("origins", [[MINE, "*"], ["https://*.mine.test"], ["null"]])
@@ -61,22 +56,19 @@ def test_rejects_wildcard_in_origin_list(origins: list[str]) -> None:
         ("null", None, False),
     ],
 )
-def test_stores_append_only_from_listed_or_own_origin(
+async def test_stores_append_only_from_listed_or_own_origin(
     origin: str | None, fetch_site: str | None, is_stored: bool
 ) -> None:
-    async def main() -> None:
-        headers = {name: value for name, value in (("origin", origin), ("sec-fetch-site", fetch_site)) if value}
-        async with (
-            EmbeddedNode(None, cors_origins=[MINE]) as node,
-            httpx.AsyncClient(transport=httpx.ASGITransport(node.asgi), base_url="http://h") as client,
-        ):
-            client.headers["content-type"] = "text/plain"
-            await client.put("/v1/stream/s")
-            append = await client.post("/v1/stream/s", content="x", headers=headers)
-            read = await client.get("/v1/stream/s")
-        assert (append.status_code, read.text) == ((204, "x") if is_stored else (403, ""))
-
-    asyncio.run(main())
+    headers = {name: value for name, value in (("origin", origin), ("sec-fetch-site", fetch_site)) if value}
+    async with (
+        EmbeddedNode(None, cors_origins=[MINE]) as node,
+        httpx.AsyncClient(transport=httpx.ASGITransport(node.asgi), base_url="http://h") as client,
+    ):
+        client.headers["content-type"] = "text/plain"
+        await client.put("/v1/stream/s")
+        append = await client.post("/v1/stream/s", content="x", headers=headers)
+        read = await client.get("/v1/stream/s")
+    assert (append.status_code, read.text) == ((204, "x") if is_stored else (403, ""))
 
 
 def test_ignores_default_port_of_listed_origin() -> None:

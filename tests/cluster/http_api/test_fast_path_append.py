@@ -16,8 +16,10 @@ from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, NotFound, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.cluster.http_server.harness import ManualClock, RawClient, World, async_test, serving, wait_until
+from tests.cluster.http_server.harness import ManualClock, RawClient, World, serving, wait_until
 from tests.support.http_stack import http_app
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 
 class FakeStreamService:
@@ -79,7 +81,6 @@ async def start_append(world: FastPathWorld, request: bytes) -> RawClient:
     return client
 
 
-@async_test
 async def test_small_append_needs_no_task_and_is_counted() -> None:
     async with serve_fast_path() as world:
         client = await start_append(world, post(b"hello"))
@@ -95,7 +96,6 @@ async def test_small_append_needs_no_task_and_is_counted() -> None:
         assert world.metrics.http_requests["POST", 204] == 2
 
 
-@async_test
 async def test_rejects_compressed_transfer_coding() -> None:
     async with serve_fast_path() as world:
         client = await world.connect()
@@ -104,7 +104,6 @@ async def test_rejects_compressed_transfer_coding() -> None:
         assert (await client.status(), world.streams.pending) == (415, [])
 
 
-@async_test
 async def test_response_matches_asgi_path() -> None:
     for extra_headers in (
         b"",
@@ -128,7 +127,6 @@ async def assert_paths_agree(extra_headers: bytes, origins: frozenset[bytes] | N
         assert responses[0] == responses[1]
 
 
-@async_test
 async def test_pipelined_responses_keep_request_order() -> None:
     async with serve_fast_path() as world:
         client = await world.connect()
@@ -141,7 +139,6 @@ async def test_pipelined_responses_keep_request_order() -> None:
         assert [await client.status() for _ in range(4)] == [204, 204, 404, 204]
 
 
-@async_test
 async def test_pipelined_appends_need_no_tasks() -> None:
     async with serve_fast_path() as world:
         client = await world.connect()
@@ -154,7 +151,6 @@ async def test_pipelined_appends_need_no_tasks() -> None:
         assert [await client.status() for _ in range(5)] == [204] * 5
 
 
-@async_test
 async def test_uncached_path_needs_no_task() -> None:
     async with serve_fast_path() as world:
         for path in ("new", "p" * MAX_CACHED_PATH_BYTES):
@@ -163,7 +159,6 @@ async def test_uncached_path_needs_no_task() -> None:
             assert world.streams.pending.pop()[0].path == path
 
 
-@async_test
 async def test_small_body_in_later_reads_needs_no_task() -> None:
     async with serve_fast_path() as world:
         (connection,) = world.connections
@@ -173,7 +168,6 @@ async def test_small_body_in_later_reads_needs_no_task() -> None:
         assert world.streams.pending[0][0].body == b"abc"
 
 
-@async_test
 async def test_late_body_moves_to_asgi_path_at_next_sweep() -> None:
     async with serve_fast_path() as world:
         (connection,), (client,) = world.connections, world.clients
@@ -187,7 +181,6 @@ async def test_late_body_moves_to_asgi_path_at_next_sweep() -> None:
         assert await client.status() == 204
 
 
-@async_test
 async def test_large_or_unrequested_body_is_not_awaited() -> None:
     for request in (post(b"x" * (MAX_AWAITED_BODY_BYTES + 1)), post(b"x", b"expect: 100-continue\r\n")):
         async with serve_fast_path() as world:
@@ -195,7 +188,6 @@ async def test_large_or_unrequested_body_is_not_awaited() -> None:
             assert world.server.state.tasks
 
 
-@async_test
 async def test_trailers_are_not_headers_of_any_request() -> None:
     async with serve_fast_path() as world:
         head = post(b"").replace(b"content-length: 0", b"transfer-encoding: chunked")
@@ -206,7 +198,6 @@ async def test_trailers_are_not_headers_of_any_request() -> None:
             world.streams.complete()
 
 
-@async_test
 async def test_rejection_is_sent_after_coalesced_response() -> None:
     async with serve_fast_path() as world:
         client = await start_append(world, post(b"1"))
@@ -217,7 +208,6 @@ async def test_rejection_is_sent_after_coalesced_response() -> None:
         assert [await client.status() for _ in range(2)] == [204, 400]
 
 
-@async_test
 async def test_coalesced_response_is_flushed_before_close() -> None:
     async with serve_fast_path() as world:
         client = await start_append(world, post(b"1"))
@@ -228,7 +218,6 @@ async def test_coalesced_response_is_flushed_before_close() -> None:
         assert (await client.read_until_closed()).startswith(b"HTTP/1.1 204")
 
 
-@async_test
 async def test_stalled_client_uses_asgi_path_and_gets_backpressure() -> None:
     async with serve_fast_path() as world:
         client = await world.connect_and_wait()
@@ -247,7 +236,6 @@ async def test_stalled_client_uses_asgi_path_and_gets_backpressure() -> None:
         assert [await client.status() for _ in range(2)] == [204, 204]
 
 
-@async_test
 async def test_last_response_has_connection_close() -> None:
     async with serve_fast_path() as world:
         client = await start_append(world, post(b"1", b"connection: close\r\n"))
@@ -256,7 +244,6 @@ async def test_last_response_has_connection_close() -> None:
         assert await client.read_until_closed() == b""
 
 
-@async_test
 async def test_drops_response_to_disconnected_client() -> None:
     async with serve_fast_path() as world:
         client = await world.connect_and_wait()
@@ -276,24 +263,20 @@ async def test_drops_response_to_disconnected_client() -> None:
     ("error", "status"),
     [(Overloaded("overloaded"), 429), (OutcomeUnknown("leader lost"), 409), (RuntimeError("a bug"), 500)],
 )
-def test_maps_failure_to_status(
+async def test_maps_failure_to_status(
     error: Exception, status: int, synchronous: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @async_test
-    async def test() -> None:
-        async with serve_fast_path() as world:
-            client = await world.connect()
-            if synchronous:
-                world.streams.error = error
-                client.send(post(b"1"))
-            else:
-                client.send(post(b"1"))
-                await wait_until(lambda: bool(world.streams.pending))
-                world.streams.pending.pop()[1].set_result(error)
-            assert await client.status() == status
-
-    with caplog.at_level(logging.ERROR):
-        test()
+    caplog.set_level(logging.ERROR)
+    async with serve_fast_path() as world:
+        client = await world.connect()
+        if synchronous:
+            world.streams.error = error
+            client.send(post(b"1"))
+        else:
+            client.send(post(b"1"))
+            await wait_until(lambda: bool(world.streams.pending))
+            world.streams.pending.pop()[1].set_result(error)
+        assert await client.status() == status
     assert bool(caplog.records) == (not isinstance(error, ClusterError))
 
 
@@ -301,15 +284,11 @@ def test_maps_failure_to_status(
     ("extra_headers", "status"),
     [(b"producer-id: p\r\n", 400), (b"content-type: text/plain\r\n", 400), (b"stream-seq: \r\n", 400)],
 )
-def test_rejects_invalid_headers(extra_headers: bytes, status: int) -> None:
-    @async_test
-    async def test() -> None:
-        async with serve_fast_path() as world:
-            client = await world.connect()
-            client.send(post(b"1", extra_headers))
-            actual_status, _, body = await client.response()
-            assert actual_status == status
-            assert b'"code":"bad_request"' in body
-            assert not world.streams.pending
-
-    test()
+async def test_rejects_invalid_headers(extra_headers: bytes, status: int) -> None:
+    async with serve_fast_path() as world:
+        client = await world.connect()
+        client.send(post(b"1", extra_headers))
+        actual_status, _, body = await client.response()
+        assert actual_status == status
+        assert b'"code":"bad_request"' in body
+        assert not world.streams.pending

@@ -14,9 +14,11 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.cluster.http_server.harness import ManualClock, RawClient, World, async_test, serving, wait_until
+from tests.cluster.http_server.harness import ManualClock, RawClient, World, serving, wait_until
 from tests.support.http_stack import http_app
 from tests.support.records import separate_records
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 PATH = "GET /v1/stream/s"
 ReadResult = Page | ReadRejected | Exception
@@ -104,7 +106,6 @@ RESULTS: list[ReadResult] = [
 ]
 
 
-@async_test
 async def test_response_matches_asgi_path() -> None:
     async with serve_fast_path() as world:
         clients = [await world.connect() for _ in range(3)]
@@ -124,7 +125,6 @@ async def test_response_matches_asgi_path() -> None:
                     assert responses == [responses[0]] * 5
 
 
-@async_test
 async def test_synchronous_read_needs_no_task_and_is_counted() -> None:
     async with serve_fast_path() as world:
         client = await world.connect()
@@ -135,7 +135,6 @@ async def test_synchronous_read_needs_no_task_and_is_counted() -> None:
         assert world.metrics.http_requests["GET", 200] == 2
 
 
-@async_test
 async def test_waiting_read_keeps_order_and_does_not_block_other_clients() -> None:
     async with serve_fast_path() as world:
         world.streams.is_synchronous, world.streams.release = False, asyncio.Event()
@@ -149,7 +148,6 @@ async def test_waiting_read_keeps_order_and_does_not_block_other_clients() -> No
         assert [(await blocked.response())[1].get("etag") is None for _ in range(2)] == [False, True]
 
 
-@async_test
 async def test_drops_response_to_disconnected_client() -> None:
     async with serve_fast_path() as world:
         world.streams.is_synchronous, world.streams.release = False, asyncio.Event()
@@ -165,23 +163,18 @@ async def test_drops_response_to_disconnected_client() -> None:
 
 @pytest.mark.parametrize("synchronous", [True, False])
 @pytest.mark.parametrize("sent_id", ["from-proxy.7", "a b", "x" * 129, ""])
-def test_unexpected_error_returns_500_and_logs_request_id(
+async def test_unexpected_error_returns_500_and_logs_request_id(
     synchronous: bool, sent_id: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @async_test
-    async def main() -> None:
-        async with serve_fast_path() as world:
-            world.streams.is_synchronous, world.streams.result = synchronous, RuntimeError("a bug")
-            client = await world.connect()
-            client.send(get(extra_headers=f"x-request-id: {sent_id}\r\n" if sent_id else ""))
-            status, headers, _ = await client.response()
-            assert status == 500
-            request_ids.append(headers["x-request-id"])
-
-    request_ids: list[str] = []
-    with caplog.at_level(logging.ERROR):
-        main()
+    caplog.set_level(logging.ERROR)
+    async with serve_fast_path() as world:
+        world.streams.is_synchronous, world.streams.result = synchronous, RuntimeError("a bug")
+        client = await world.connect()
+        client.send(get(extra_headers=f"x-request-id: {sent_id}\r\n" if sent_id else ""))
+        status, headers, _ = await client.response()
+        assert status == 500
+        request_id = headers["x-request-id"]
     (record,) = (record for record in caplog.records if record.getMessage() == "HTTP request failed")
-    expected = {"request_id": request_ids[0], "method": "GET", "path": "/v1/stream/s"}
+    expected = {"request_id": request_id, "method": "GET", "path": "/v1/stream/s"}
     assert record.fields == expected  # type: ignore[attr-defined]
-    assert request_ids[0] == sent_id if sent_id == "from-proxy.7" else len(request_ids[0]) == 16
+    assert request_id == sent_id if sent_id == "from-proxy.7" else len(request_id) == 16

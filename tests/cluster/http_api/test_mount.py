@@ -16,6 +16,8 @@ from tests.support import asgi
 from tests.support.asgi import Exchange
 from tests.support.virtual_time_node import World, content, settle, simulate, start_node
 
+pytestmark = pytest.mark.loop("virtual")
+
 PUT = "PUT /v1/stream/s\ncontent-type: text/plain\n\nx"
 POST = "POST /v1/stream/s\ncontent-type: text/plain\n"
 PRODUCER = "producer-id: p\nproducer-epoch: 0\nproducer-seq: 7\n"
@@ -54,28 +56,25 @@ def status_and_code(exchange: Exchange) -> tuple[int | None, str]:
     return exchange.status, json.loads(exchange.body)["error"]["code"]
 
 
-def test_returns_503_before_start_and_after_stop() -> None:
-    async def main() -> None:
-        world = await start_node()
-        node = MountedNode(world, MountedApp(LIMITS, None))
+async def test_returns_503_before_start_and_after_stop() -> None:
+    world = await start_node()
+    node = MountedNode(world, MountedApp(LIMITS, None))
 
-        async def assert_unavailable() -> None:
-            response = await node.request(PUT)
-            assert (response.status, response.header(b"retry-after")) == (503, b"1")
-            assert b"is not running" in response.body
-            head = await node.request("HEAD /v1/stream/s\n\n")
-            assert (head.status, head.body) == (503, b"")
+    async def assert_unavailable() -> None:
+        response = await node.request(PUT)
+        assert (response.status, response.header(b"retry-after")) == (503, b"1")
+        assert b"is not running" in response.body
+        head = await node.request("HEAD /v1/stream/s\n\n")
+        assert (head.status, head.body) == (503, b"")
 
+    await assert_unavailable()
+    for _ in range(2):
+        frontend = MountedFrontend(mount=node.mount, app=world.app, budget=world.app.budget, metrics=world.metrics)
         await assert_unavailable()
-        for _ in range(2):
-            frontend = MountedFrontend(mount=node.mount, app=world.app, budget=world.app.budget, metrics=world.metrics)
-            await assert_unavailable()
-            await frontend.start()
-            assert (await node.request(PUT)).status in (200, 201)
-            await frontend.stop()
-            await assert_unavailable()
-
-    simulate(main)
+        await frontend.start()
+        assert (await node.request(PUT)).status in (200, 201)
+        await frontend.stop()
+        await assert_unavailable()
 
 
 def test_rejects_request_from_another_event_loop() -> None:
@@ -96,21 +95,18 @@ def test_rejects_request_from_another_event_loop() -> None:
     simulate(send_request)
 
 
-def test_handles_lifespan_and_websocket_scopes() -> None:
-    async def main() -> None:
-        mount, sent = MountedApp(LIMITS, None), []
+async def test_handles_lifespan_and_websocket_scopes() -> None:
+    mount, sent = MountedApp(LIMITS, None), []
 
-        async def send(message: Any) -> None:
-            sent.append(message["type"])
+    async def send(message: Any) -> None:
+        sent.append(message["type"])
 
-        async def receive() -> Any:
-            return {"type": "lifespan.shutdown" if sent else "lifespan.startup"}
+    async def receive() -> Any:
+        return {"type": "lifespan.shutdown" if sent else "lifespan.startup"}
 
-        await mount({"type": "lifespan"}, receive, send)
-        await mount({"type": "websocket"}, receive, send)
-        assert sent == ["lifespan.startup.complete", "lifespan.shutdown.complete", "websocket.close"]
-
-    simulate(main)
+    await mount({"type": "lifespan"}, receive, send)
+    await mount({"type": "websocket"}, receive, send)
+    assert sent == ["lifespan.startup.complete", "lifespan.shutdown.complete", "websocket.close"]
 
 
 # --- Resolving the stream path from different scopes.
@@ -133,144 +129,123 @@ def test_handles_lifespan_and_websocket_scopes() -> None:
         {"raw_path": b"/v1/stream/a%2Fb%20%C3%A9%25?offset=-1", "path": "/v1/stream/a/b \u00e9%"},
     ],
 )
-def test_resolves_same_stream_from_every_scope_variant(scope: dict[str, Any]) -> None:
-    async def main() -> None:
-        async with mounted_node() as node:
-            exchange = asgi.parse(PUT)
-            base_scope = exchange.scope()
-            del base_scope["raw_path"]
-            exchange.scope = lambda _="": base_scope | scope  # type: ignore[method-assign, misc]
-            exchange.start(node.mount)
-            await exchange.finish()
-            assert exchange.status == 201, exchange.body
-            assert await content(node.world, "a/b \u00e9%") == b"x"
-            location = exchange.header(b"location")
-            assert location is not None
-            root = scope.get("root_path", "").encode()
-            assert location.startswith(b"http://h%s/v1/stream/a" % root)
-            assert location.endswith(b"b%20%C3%A9%25")
-
-    simulate(main)
+async def test_resolves_same_stream_from_every_scope_variant(scope: dict[str, Any]) -> None:
+    async with mounted_node() as node:
+        exchange = asgi.parse(PUT)
+        base_scope = exchange.scope()
+        del base_scope["raw_path"]
+        exchange.scope = lambda _="": base_scope | scope  # type: ignore[method-assign, misc]
+        exchange.start(node.mount)
+        await exchange.finish()
+        assert exchange.status == 201, exchange.body
+        assert await content(node.world, "a/b \u00e9%") == b"x"
+        location = exchange.header(b"location")
+        assert location is not None
+        root = scope.get("root_path", "").encode()
+        assert location.startswith(b"http://h%s/v1/stream/a" % root)
+        assert location.endswith(b"b%20%C3%A9%25")
 
 
-def test_rejects_non_utf8_path() -> None:
-    async def main() -> None:
-        async with mounted_node() as node:
-            exchange = asgi.parse("GET /\n\n")
-            base_scope = exchange.scope() | {"path": "/v1/stream/\udcff", "raw_path": None}
-            exchange.scope = lambda _="": base_scope  # type: ignore[method-assign, misc]
-            exchange.start(node.mount)
-            await exchange.finish()
-            assert exchange.status == 400
-            assert b"is not UTF-8" in exchange.body
-
-    simulate(main)
+async def test_rejects_non_utf8_path() -> None:
+    async with mounted_node() as node:
+        exchange = asgi.parse("GET /\n\n")
+        base_scope = exchange.scope() | {"path": "/v1/stream/\udcff", "raw_path": None}
+        exchange.scope = lambda _="": base_scope  # type: ignore[method-assign, misc]
+        exchange.start(node.mount)
+        await exchange.finish()
+        assert exchange.status == 400
+        assert b"is not UTF-8" in exchange.body
 
 
 # --- Shutdown.
 
 
-def test_drain_waits_for_requests_in_flight_and_rejects_new_ones() -> None:
-    async def main() -> None:
-        async with mounted_node() as node:
-            await node.request(PUT)
-            late = Exchange("POST", b"/v1/stream/s", [(b"content-type", b"text/plain")], [])
-            late.start(node.mount)
-            await settle()
-            draining = asyncio.ensure_future(node.mount.drain(60))
-            await settle()
-            assert (await node.request(PUT)).status == 503
-            assert not draining.done()
-            late.send_chunk(b"late")
-            assert await draining
-            assert late.status == 204
-
-    simulate(main)
+async def test_drain_waits_for_requests_in_flight_and_rejects_new_ones() -> None:
+    async with mounted_node() as node:
+        await node.request(PUT)
+        late = Exchange("POST", b"/v1/stream/s", [(b"content-type", b"text/plain")], [])
+        late.start(node.mount)
+        await settle()
+        draining = asyncio.ensure_future(node.mount.drain(60))
+        await settle()
+        assert (await node.request(PUT)).status == 503
+        assert not draining.done()
+        late.send_chunk(b"late")
+        assert await draining
+        assert late.status == 204
 
 
-def test_drain_timeout_reports_unknown_outcome_for_writes() -> None:
-    async def main() -> None:
-        async with mounted_node() as node:
-            await node.request(PUT)
-            node.world.disk.hold = True
-            writes = [
-                node.begin(POST + "\ny"),
-                node.begin(POST + PRODUCER + "\ny"),
-                node.begin("DELETE /v1/stream/s\n\n"),
-            ]
-            poll = node.begin("GET /v1/stream/s?offset=now&live=long-poll\n\n")
-            tail = node.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
-            await settle()
-            assert tail.status == 200
-            assert not await node.mount.drain(3)
-            for exchange in (*writes, poll, tail):
-                assert exchange.done
-                await exchange.finish()
-            assert list(map(status_and_code, writes)) == [
-                (409, "outcome_unknown"),
-                (504, "outcome_unknown"),
-                (504, "outcome_unknown"),
-            ]
-            assert writes[1].header(b"producer-expected-seq") == b"7"
-            assert status_and_code(poll) == (503, "unavailable")
-            assert not tail.ended, "the response must stay incomplete, so that the client reconnects"
-            node.world.disk.release()
-
-    simulate(main)
+async def test_drain_timeout_reports_unknown_outcome_for_writes() -> None:
+    async with mounted_node() as node:
+        await node.request(PUT)
+        node.world.disk.hold = True
+        writes = [
+            node.begin(POST + "\ny"),
+            node.begin(POST + PRODUCER + "\ny"),
+            node.begin("DELETE /v1/stream/s\n\n"),
+        ]
+        poll = node.begin("GET /v1/stream/s?offset=now&live=long-poll\n\n")
+        tail = node.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
+        await settle()
+        assert tail.status == 200
+        assert not await node.mount.drain(3)
+        for exchange in (*writes, poll, tail):
+            assert exchange.done
+            await exchange.finish()
+        assert list(map(status_and_code, writes)) == [
+            (409, "outcome_unknown"),
+            (504, "outcome_unknown"),
+            (504, "outcome_unknown"),
+        ]
+        assert writes[1].header(b"producer-expected-seq") == b"7"
+        assert status_and_code(poll) == (503, "unavailable")
+        assert not tail.ended, "the response must stay incomplete, so that the client reconnects"
+        node.world.disk.release()
 
 
-def test_cancellation_by_host_ends_request() -> None:
-    async def main() -> None:
-        async with mounted_node() as node:
-            await node.request(PUT)
-            tail = node.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
-            await settle()
-            assert node.world.metrics.live_readers["sse"] == 1
-            tail.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await tail.finish()
-            assert node.world.metrics.live_readers["sse"] == 0
-            assert not node.mount._in_flight
-
-    simulate(main)
+async def test_cancellation_by_host_ends_request() -> None:
+    async with mounted_node() as node:
+        await node.request(PUT)
+        tail = node.begin("GET /v1/stream/s?offset=-1&live=sse\n\n")
+        await settle()
+        assert node.world.metrics.live_readers["sse"] == 1
+        tail.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await tail.finish()
+        assert node.world.metrics.live_readers["sse"] == 0
+        assert not node.mount._in_flight
 
 
-def test_slow_reader_receives_body_that_takes_longer_than_write_timeout() -> None:
-    async def main() -> None:
-        async with mounted_node() as node:
-            await node.request(PUT + "x" * 3 * MIB)
-            exchange = asgi.parse("GET /v1/stream/s?offset=-1\n\n")
-            received = bytearray()
+async def test_slow_reader_receives_body_that_takes_longer_than_write_timeout() -> None:
+    async with mounted_node() as node:
+        await node.request(PUT + "x" * 3 * MIB)
+        exchange = asgi.parse("GET /v1/stream/s?offset=-1\n\n")
+        received = bytearray()
 
-            async def send(message: dict[str, Any]) -> None:
-                await asyncio.sleep(4 * len(message.get("body", b"")) / MIB)
-                received.extend(message.get("body", b""))
+        async def send(message: dict[str, Any]) -> None:
+            await asyncio.sleep(4 * len(message.get("body", b"")) / MIB)
+            received.extend(message.get("body", b""))
 
-            await node.mount(exchange.scope(), exchange._receive, send)
-            assert len(received) == 3 * MIB + 1
-
-    simulate(main)
+        await node.mount(exchange.scope(), exchange._receive, send)
+        assert len(received) == 3 * MIB + 1
 
 
-def test_stalled_reader_counts_against_budget_until_write_timeout() -> None:
-    async def main() -> None:
-        async with mounted_node() as node:
-            await node.request(PUT)
-            exchange = asgi.parse("GET /v1/stream/s?offset=-1\n\n")
-            sent_types = []
+async def test_stalled_reader_counts_against_budget_until_write_timeout() -> None:
+    async with mounted_node() as node:
+        await node.request(PUT)
+        exchange = asgi.parse("GET /v1/stream/s?offset=-1\n\n")
+        sent_types = []
 
-            async def send(message: dict[str, Any]) -> None:
-                sent_types.append(message["type"])
-                if message["type"] == "http.response.body":
-                    await asyncio.Event().wait()
+        async def send(message: dict[str, Any]) -> None:
+            sent_types.append(message["type"])
+            if message["type"] == "http.response.body":
+                await asyncio.Event().wait()
 
-            start_ms = node.world.clock.monotonic_ms()
-            read_task = asyncio.ensure_future(node.mount(exchange.scope(), exchange._receive, send))
-            await settle()
-            assert node.world.app.budget.unsent_bytes == 1
-            await read_task
-            assert node.world.clock.monotonic_ms() - start_ms == 5_000
-            assert node.world.app.budget.unsent_bytes == 0
-            assert sent_types == ["http.response.start", "http.response.body"]
-
-    simulate(main)
+        start_ms = node.world.clock.monotonic_ms()
+        read_task = asyncio.ensure_future(node.mount(exchange.scope(), exchange._receive, send))
+        await settle()
+        assert node.world.app.budget.unsent_bytes == 1
+        await read_task
+        assert node.world.clock.monotonic_ms() - start_ms == 5_000
+        assert node.world.app.budget.unsent_bytes == 0
+        assert sent_types == ["http.response.start", "http.response.body"]

@@ -33,8 +33,11 @@ from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.streams.commands import Trim
 from tests.support import asgi
 from tests.support.datadriven import Command, run_script, scripts
+from tests.support.event_loops import VirtualTimeLoop
 from tests.support.http_stack import http_app
-from tests.support.virtual_time_node import VirtualTimeLoop, World, settle, simulate, start_node
+from tests.support.virtual_time_node import World, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 METHODS = {*["GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH", "BREW"]}
 
@@ -156,22 +159,18 @@ def test_http(path: Path, rewrite: bool) -> None:
         script_runner.end()
 
 
-def test_sse_cursor_is_stable_within_an_interval() -> None:
+async def test_sse_cursor_is_stable_within_an_interval() -> None:
     """Readers of one stream reconnect with the same cursor, so caches can collapse their requests (PROTOCOL 10.1)."""
-
-    async def main() -> None:
-        world = await start_node()
-        await asgi_request(world, "PUT /v1/stream/s\ncontent-type: text/plain\n\none")
-        read = asgi.parse("GET /v1/stream/s?offset=-1&live=sse")
-        read.start(world.app)
-        await settle()
-        await asgi_request(world, "POST /v1/stream/s\ncontent-type: text/plain\n\ntwo")
-        await settle()
-        read.disconnect()
-        await read.finish()
-        assert len(set(re.findall(rb'"streamCursor":"(\d+)"', read.body))) == 1
-
-    simulate(main)
+    world = await start_node()
+    await asgi_request(world, "PUT /v1/stream/s\ncontent-type: text/plain\n\none")
+    read = asgi.parse("GET /v1/stream/s?offset=-1&live=sse")
+    read.start(world.app)
+    await settle()
+    await asgi_request(world, "POST /v1/stream/s\ncontent-type: text/plain\n\ntwo")
+    await settle()
+    read.disconnect()
+    await read.finish()
+    assert len(set(re.findall(rb'"streamCursor":"(\d+)"', read.body))) == 1
 
 
 async def asgi_request(world: World, request: str) -> None:

@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, cast
 
+import pytest
 from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from opentelemetry.trace import SpanKind
@@ -12,9 +13,11 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.http_api.test_fast_path_append import FakeStreamService, post
-from tests.cluster.http_server.harness import ManualClock, RawClient, World, async_test, serving, wait_until
+from tests.cluster.http_server.harness import ManualClock, RawClient, World, serving, wait_until
 from tests.support.http_stack import http_app
 from tests.support.spans import SpanRecorder, attributes
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 PARENT = f"traceparent: 00-{7:032x}-{9:016x}-01\r\n".encode()
 ROUTE = "/v1/stream/{path}"
@@ -35,7 +38,6 @@ async def append(streams: FakeStreamService, client: RawClient, extra_headers: b
     assert await client.status() == 204
 
 
-@async_test
 async def test_append_has_one_span_on_both_paths() -> None:
     recorder = SpanRecorder()
     async with serve_traced(recorder) as (world, streams, client):
@@ -58,7 +60,6 @@ async def test_append_has_one_span_on_both_paths() -> None:
         }
 
 
-@async_test
 async def test_unsampled_requests_succeed_without_spans() -> None:
     recorder = SpanRecorder(ALWAYS_OFF)
     async with serve_traced(recorder) as (_, streams, client):
@@ -67,7 +68,6 @@ async def test_unsampled_requests_succeed_without_spans() -> None:
     assert not recorder.all
 
 
-@async_test
 async def test_span_records_exception_but_not_query() -> None:
     recorder = SpanRecorder()
     async with serve_traced(recorder) as (world, streams, client):

@@ -2,12 +2,9 @@
 
 import asyncio
 import contextlib
-import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from typing import Any
-
-import uvloop
 
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_server.connection import Connection
@@ -118,17 +115,6 @@ async def serving(
             client.writer.transport.abort()
             with contextlib.suppress(OSError):
                 await client.writer.wait_closed()
-
-
-def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run an async test on uvloop, as the node does, with a timeout of 10 seconds."""
-
-    @functools.wraps(test)
-    def wrapper(**fixtures: object) -> None:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(asyncio.wait_for(test(**fixtures), 10))
-
-    return wrapper
 
 
 async def read_all(receive: Callable[[], Awaitable[dict[str, Any]]]) -> bytes | None:

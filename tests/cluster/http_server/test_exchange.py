@@ -124,26 +124,23 @@ def test_transport_writes(method: str, messages: list[Any], writes: list[bytes])
     assert asyncio.run(main()) == writes
 
 
-def test_blocked_send_does_not_retain_message() -> None:
+async def test_blocked_send_does_not_retain_message() -> None:
     class WeakrefableMessage(dict[str, Any]):
         """A message that supports weak references."""
 
-    async def main() -> None:
-        transport = RecordingTransport()
-        exchange = make_exchange(transport)
-        await exchange.send(cast("Any", START))
-        message = WeakrefableMessage(BODY, body=b"event", more_body=True)
-        message_ref = weakref.ref(message)
-        transport.on_write = exchange.flow.pause_writing
-        messages = [message]
-        del message
-        sending = asyncio.ensure_future(exchange.send(cast("Any", messages.pop())))
-        await asyncio.sleep(0)
-        assert transport.writes[-1].endswith(b"5\r\nevent\r\n")
-        assert not sending.done()
-        gc.collect()
-        assert message_ref() is None
-        exchange.flow.resume_writing()
-        await sending
-
-    asyncio.run(main())
+    transport = RecordingTransport()
+    exchange = make_exchange(transport)
+    await exchange.send(cast("Any", START))
+    message = WeakrefableMessage(BODY, body=b"event", more_body=True)
+    message_ref = weakref.ref(message)
+    transport.on_write = exchange.flow.pause_writing
+    messages = [message]
+    del message
+    sending = asyncio.ensure_future(exchange.send(cast("Any", messages.pop())))
+    await asyncio.sleep(0)
+    assert transport.writes[-1].endswith(b"5\r\nevent\r\n")
+    assert not sending.done()
+    gc.collect()
+    assert message_ref() is None
+    exchange.flow.resume_writing()
+    await sending

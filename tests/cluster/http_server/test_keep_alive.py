@@ -12,7 +12,9 @@ from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.server.embedded import EmbeddedNode
 from tests.cluster.http_api.test_fast_path_read import serve_fast_path
-from tests.cluster.http_server.harness import async_test, serving
+from tests.cluster.http_server.harness import serving
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 
 def post_status(port: int, size: int, headers: Mapping[str, str]) -> int:
@@ -22,7 +24,6 @@ def post_status(port: int, size: int, headers: Mapping[str, str]) -> int:
             return response.status
 
 
-@async_test
 async def test_early_response_reaches_client_despite_connection_close() -> None:
     """Regression: the server closed at once, and the reset caused by the remaining body overtook the response."""
     async with EmbeddedNode(None) as node, serving(node.asgi, Limits()) as world:
@@ -31,7 +32,6 @@ async def test_early_response_reaches_client_despite_connection_close() -> None:
                 assert await to_thread(post_status, world.server.port, size, headers) == status
 
 
-@async_test
 async def test_rejected_expect_continue_request_closes_connection() -> None:
     """Regression: some clients send their next request instead of the body, and it was parsed as the body."""
     async with EmbeddedNode(None) as node, serving(node.asgi, Limits()) as world:
@@ -56,7 +56,6 @@ class TokenEchoApp:
         raise AssertionError
 
 
-@async_test
 async def test_reparsed_upgrade_request_keeps_its_own_headers() -> None:
     """Regression: the second of two heads in one read was cached as the first, and later got the first one's token."""
     async with serving(TokenEchoApp(), Limits()) as world:
@@ -69,21 +68,15 @@ async def test_reparsed_upgrade_request_keeps_its_own_headers() -> None:
         assert (await client.response())[2] == b"Bearer B"
 
 
-def test_many_upgrade_offers_in_one_read_do_not_recurse(caplog: pytest.LogCaptureFixture) -> None:
+async def test_many_upgrade_offers_in_one_read_do_not_recurse(caplog: pytest.LogCaptureFixture) -> None:
     """Regression: each offer was parsed recursively, until Python's recursion limit was reached."""
-
-    @async_test
-    async def test() -> None:
-        async with serve_fast_path() as world:
-            client = await world.connect()
-            client.send(b"GET /v1/stream/s HTTP/1.1\r\nhost:a\r\nconnection:upgrade\r\nupgrade:a\r\n\r\n" * 400)
-            assert await client.status() == 200
-
-    test()
+    async with serve_fast_path() as world:
+        client = await world.connect()
+        client.send(b"GET /v1/stream/s HTTP/1.1\r\nhost:a\r\nconnection:upgrade\r\nupgrade:a\r\n\r\n" * 400)
+        assert await client.status() == 200
     assert not [record for record in caplog.records if record.exc_info]
 
 
-@async_test
 async def test_middleware_can_strip_path_prefix() -> None:
     async with EmbeddedNode(None) as node:
 

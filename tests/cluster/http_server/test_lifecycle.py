@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.common.errors import ConfigError
-from tests.cluster.http_server.harness import GET, SMALL_LIMITS, GatedApp, async_test, echo, serving, wait_until
+from tests.cluster.http_server.harness import GET, SMALL_LIMITS, GatedApp, echo, serving, wait_until
 from tests.support.http_stack import http_server
 
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
-@async_test
+
 async def test_bind_failure_raises_config_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as occupied:
         port = occupied.getsockname()[1]
@@ -21,7 +22,6 @@ async def test_bind_failure_raises_config_error() -> None:
         await http_server(echo, "203.0.113.1", 0, SMALL_LIMITS, name="ops").start()
 
 
-@async_test
 async def test_listens_on_all_addresses_of_hostname_with_one_port() -> None:
     server = http_server(echo, "localhost", 0, SMALL_LIMITS)
     await server.start()
@@ -32,7 +32,6 @@ async def test_listens_on_all_addresses_of_hostname_with_one_port() -> None:
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
-@async_test
 async def test_ipv6_wildcard_also_accepts_ipv4() -> None:
     server = http_server(echo, "::", 0, SMALL_LIMITS)
     await server.start()
@@ -43,7 +42,6 @@ async def test_ipv6_wildcard_also_accepts_ipv4() -> None:
     await server.stop()
 
 
-@async_test
 async def test_stop_releases_port() -> None:
     first = http_server(echo, "127.0.0.1", 0, SMALL_LIMITS)
     await first.start()
@@ -54,7 +52,6 @@ async def test_stop_releases_port() -> None:
     await second.stop()
 
 
-@async_test
 async def test_drain_closes_idle_connections_and_finishes_requests() -> None:
     gate = GatedApp()
     async with serving(gate) as world:
@@ -80,7 +77,6 @@ async def test_drain_closes_idle_connections_and_finishes_requests() -> None:
         assert world.server.connections == 0
 
 
-@async_test
 async def test_drain_serves_request_in_flight_to_idle_connection() -> None:
     """The client does not know about the drain. Closing at once would leave its append with an unknown outcome."""
     async with serving(echo) as world:
@@ -96,7 +92,6 @@ async def test_drain_serves_request_in_flight_to_idle_connection() -> None:
         assert await draining
 
 
-@async_test
 async def test_drain_serves_one_more_request_after_started_response() -> None:
     """A live read's head was sent before the drain, without ``connection: close``, so the client reuses it."""
     finish = asyncio.Event()
@@ -122,7 +117,6 @@ async def test_drain_serves_one_more_request_after_started_response() -> None:
         assert await draining
 
 
-@async_test
 async def test_drain_serves_connections_in_accept_backlog() -> None:
     """Closing a listener resets the connections in its backlog, along with the requests already sent on them."""
     async with serving(echo) as world:
@@ -135,7 +129,6 @@ async def test_drain_serves_connections_in_accept_backlog() -> None:
                 assert sock.recv(100).startswith(b"HTTP/1.1 200 ")
 
 
-@async_test
 async def test_drain_aborts_requests_at_timeout() -> None:
     gate = GatedApp()
     async with serving(gate) as world:

@@ -13,39 +13,35 @@ from tests.cluster.http_server.harness import (
     SMALL_LIMITS,
     GatedApp,
     World,
-    async_test,
     echo,
     read_all,
     serving,
     wait_until,
 )
 
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
+
 # --- Sizes.
 
 
 @pytest.mark.parametrize("at_once", [True, False])
 @pytest.mark.parametrize(("size", "status"), [(512, 200), (513, 431), (100_000, 431)])
-def test_limits_head_size(size: int, status: int, at_once: bool) -> None:
-    @async_test
-    async def test() -> None:
-        async with serving(echo) as world:
-            client = await world.connect()
-            head = b"GET / HTTP/1.1\r\nhost: a\r\nx: %s\r\n\r\n"
-            head %= b"y" * (size - len(head % b""))
-            if at_once:
-                client.send(head)
-            else:
-                for start in range(0, size, 100):
-                    client.send(head[start : start + 100])
-                    await asyncio.sleep(0)
-            assert await client.status() == status
-            assert status == 200 or await client.read_until_closed() == b""
-            assert world.server.rejected == ({} if status == 200 else {"431": 1})
-
-    test()
+async def test_limits_head_size(size: int, status: int, at_once: bool) -> None:
+    async with serving(echo) as world:
+        client = await world.connect()
+        head = b"GET / HTTP/1.1\r\nhost: a\r\nx: %s\r\n\r\n"
+        head %= b"y" * (size - len(head % b""))
+        if at_once:
+            client.send(head)
+        else:
+            for start in range(0, size, 100):
+                client.send(head[start : start + 100])
+                await asyncio.sleep(0)
+        assert await client.status() == status
+        assert status == 200 or await client.read_until_closed() == b""
+        assert world.server.rejected == ({} if status == 200 else {"431": 1})
 
 
-@async_test
 async def test_limits_header_count() -> None:
     async with serving(echo, replace(SMALL_LIMITS, max_header_bytes=8192)) as world:
         for count, status in ((connection.MAX_HEADERS, 200), (connection.MAX_HEADERS + 1, 431)):
@@ -54,7 +50,6 @@ async def test_limits_header_count() -> None:
             assert await client.status() == status
 
 
-@async_test
 async def test_limits_target_size() -> None:
     async with serving(echo) as world:
         for size, status in ((128, 200), (129, 414)):
@@ -63,7 +58,6 @@ async def test_limits_target_size() -> None:
             assert await client.status() == status
 
 
-@async_test
 async def test_head_limit_applies_per_pipelined_request() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -73,7 +67,6 @@ async def test_head_limit_applies_per_pipelined_request() -> None:
                 assert await client.status() == 200
 
 
-@async_test
 async def test_limits_pipeline_depth_and_serves_queued_requests() -> None:
     gate = GatedApp()
     async with serving(gate) as world:
@@ -86,7 +79,6 @@ async def test_limits_pipeline_depth_and_serves_queued_requests() -> None:
         assert output.count(b"HTTP/1.1") == connection.MAX_PIPELINED + 1
 
 
-@async_test
 async def test_trailers_are_ignored_and_size_limited() -> None:
     seen: list[Any] = []
 
@@ -112,7 +104,6 @@ async def test_trailers_are_ignored_and_size_limited() -> None:
 # --- Timeouts.
 
 
-@async_test
 async def test_closes_connection_that_sends_no_request() -> None:
     async with serving(echo) as world:
         client = await world.connect_and_wait()
@@ -122,7 +113,6 @@ async def test_closes_connection_that_sends_no_request() -> None:
         assert await client.read_until_closed() == b""
 
 
-@async_test
 async def test_trickled_head_times_out_with_408() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -139,7 +129,6 @@ def pieces_received(world: World) -> int:
     return max(((conn.unparsed_bytes - 10) // 6 for conn in world.connections), default=11)
 
 
-@async_test
 async def test_idle_timeout_does_not_apply_to_busy_connection() -> None:
     gate = GatedApp()
     async with serving(gate) as world:
@@ -156,7 +145,6 @@ async def test_idle_timeout_does_not_apply_to_busy_connection() -> None:
         assert world.server.rejected == {"idle": 1}
 
 
-@async_test
 async def test_early_response_reaches_client_that_is_still_sending() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 413, "headers": [(b"content-length", b"0")]})
@@ -203,7 +191,6 @@ class FloodApp:
             pass
 
 
-@async_test
 async def test_slow_reader_causes_backpressure_and_is_disconnected() -> None:
     flood = FloodApp()
     loop = asyncio.get_running_loop()
@@ -238,7 +225,6 @@ async def wait_until_stalled(world: World) -> None:
         paused_iterations = paused_iterations + 1 if any(conn.flow.write_paused for conn in world.connections) else 0
 
 
-@async_test
 async def test_reports_disconnect_while_pipelined_request_is_queued() -> None:
     gate = GatedApp()
     async with serving(gate) as world:
@@ -254,7 +240,6 @@ async def test_reports_disconnect_while_pipelined_request_is_queued() -> None:
 # --- Connection count.
 
 
-@async_test
 async def test_rejects_connection_over_limit_with_503() -> None:
     async with serving(echo) as world:
         clients = [await world.connect_and_wait() for _ in range(SMALL_LIMITS.max_connections)]
@@ -269,7 +254,6 @@ async def test_rejects_connection_over_limit_with_503() -> None:
         assert await (await world.connect()).get() == 200
 
 
-@async_test
 async def test_lingering_close_times_out() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -281,7 +265,6 @@ async def test_lingering_close_times_out() -> None:
         await wait_until(lambda: not world.server.state.lingering)
 
 
-@async_test
 async def test_lingering_close_times_out_after_malformed_body() -> None:
     """Regression: it counted as busy with the malformed request, so the client could keep it open indefinitely."""
     async with serving(echo) as world:
@@ -302,26 +285,20 @@ async def test_lingering_close_times_out_after_malformed_body() -> None:
     ],
     ids=["no host", "malformed header", "malformed body"],
 )
-def test_rejection_of_head_request_has_no_body(sent: bytes) -> None:
+async def test_rejection_of_head_request_has_no_body(sent: bytes) -> None:
     """The client would parse a body as the start of the next response."""
-
-    @async_test
-    async def test() -> None:
-        async with serving(echo) as world:
-            for before in (b"", GET):
-                client = await world.connect()
-                if before:
-                    client.send(before)
-                    assert await client.status() == 200
-                client.send(sent)
-                head, _, content = (await client.read_until_closed()).partition(b"\r\n\r\n")
-                assert head.startswith(b"HTTP/1.1 400 ")
-                assert content == b""
-
-    test()
+    async with serving(echo) as world:
+        for before in (b"", GET):
+            client = await world.connect()
+            if before:
+                client.send(before)
+                assert await client.status() == 200
+            client.send(sent)
+            head, _, content = (await client.read_until_closed()).partition(b"\r\n\r\n")
+            assert head.startswith(b"HTTP/1.1 400 ")
+            assert content == b""
 
 
-@async_test
 async def test_rejection_following_head_request_has_body() -> None:
     async with serving(echo) as world:
         client = await world.connect()

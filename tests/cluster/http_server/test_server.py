@@ -6,12 +6,13 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.http_api.headers import COMMON
-from tests.cluster.http_server.harness import GET, GatedApp, async_test, echo, read_all, serving, wait_until
+from tests.cluster.http_server.harness import GET, GatedApp, echo, read_all, serving, wait_until
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 # --- Valid requests.
 
 
-@async_test
 async def test_serves_sequential_requests_on_one_connection() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -25,7 +26,6 @@ async def test_serves_sequential_requests_on_one_connection() -> None:
         assert world.server.requests == 3
 
 
-@async_test
 async def test_accepts_chunked_and_large_bodies() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -39,7 +39,6 @@ async def test_accepts_chunked_and_large_bodies() -> None:
         assert (await client.response())[2] == large
 
 
-@async_test
 async def test_sends_100_continue() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -49,7 +48,6 @@ async def test_sends_100_continue() -> None:
         assert (await client.response())[2] == b"hi"
 
 
-@async_test
 async def test_serves_pipelined_requests_in_order() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -57,7 +55,6 @@ async def test_serves_pipelined_requests_in_order() -> None:
         assert [(await client.response())[1]["x-path"] for _ in range(20)] == [f"/{number}" for number in range(20)]
 
 
-@async_test
 async def test_rejects_target_with_fragment() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -66,41 +63,31 @@ async def test_rejects_target_with_fragment() -> None:
 
 
 @pytest.mark.parametrize(("target", "path"), [(b"http://host:1/p?q", "/p"), (b"http://host", "/"), (b"//a", "//a")])
-def test_parses_all_request_target_forms(target: bytes, path: str) -> None:
-    @async_test
-    async def test() -> None:
-        async with serving(echo) as world:
-            client = await world.connect()
-            client.send(b"GET %s HTTP/1.1\r\nhost: a\r\n\r\n" % target)
-            assert (await client.response())[1]["x-path"] == path
-
-    test()
+async def test_parses_all_request_target_forms(target: bytes, path: str) -> None:
+    async with serving(echo) as world:
+        client = await world.connect()
+        client.send(b"GET %s HTTP/1.1\r\nhost: a\r\n\r\n" % target)
+        assert (await client.response())[1]["x-path"] == path
 
 
 @pytest.mark.parametrize("split", [False, True])
-def test_upgrade_offer_preserves_body(split: bool) -> None:
+async def test_upgrade_offer_preserves_body(split: bool) -> None:
     """Java's client offers h2c on its first request, even if that is a POST."""
-
-    @async_test
-    async def test() -> None:
-        async with serving(echo) as world:
-            client = await world.connect()
-            head = (
-                b"POST /x HTTP/1.1\r\nhost: a\r\nconnection: Upgrade, HTTP2-Settings\r\n"
-                b"upgrade: h2c\r\nhttp2-settings: AAMAAABk\r\ncontent-length: 5\r\n\r\n"
-            )
-            client.send(head)
-            if split:
-                await client.writer.drain()
-                await wait_until(lambda: bool(world.server.state.tasks))
-            client.send(b"hello" + GET)
-            assert (await client.response())[2] == b"hello"
-            assert await client.status() == 200
-
-    test()
+    async with serving(echo) as world:
+        client = await world.connect()
+        head = (
+            b"POST /x HTTP/1.1\r\nhost: a\r\nconnection: Upgrade, HTTP2-Settings\r\n"
+            b"upgrade: h2c\r\nhttp2-settings: AAMAAABk\r\ncontent-length: 5\r\n\r\n"
+        )
+        client.send(head)
+        if split:
+            await client.writer.drain()
+            await wait_until(lambda: bool(world.server.state.tasks))
+        client.send(b"hello" + GET)
+        assert (await client.response())[2] == b"hello"
+        assert await client.status() == 200
 
 
-@async_test
 async def test_http_1_0_response_is_not_chunked() -> None:
     gate = GatedApp()
     gate.open.set()
@@ -113,7 +100,6 @@ async def test_http_1_0_response_is_not_chunked() -> None:
         assert body == b"done"
 
 
-@async_test
 async def test_strips_whitespace_around_header_values() -> None:
     seen: list[list[tuple[bytes, bytes]]] = []
 
@@ -148,21 +134,16 @@ async def test_strips_whitespace_around_header_values() -> None:
     ],
 )
 @pytest.mark.parametrize("extra", [b"", b"upgrade: h2c\r\nconnection: upgrade\r\n"])
-def test_requires_exactly_one_valid_host(version: bytes, hosts: list[bytes], status: int, extra: bytes) -> None:
-    @async_test
-    async def test() -> None:
-        async with serving(echo) as world:
-            lines = b"".join(b"Host: %s\r\n" % host for host in hosts)
-            for after_valid_request in (False, True):
-                client = await world.connect()
-                assert not after_valid_request or await client.get() == 200
-                client.send(b"GET / HTTP/%s\r\n%s%s\r\n" % (version, lines, extra))
-                assert await client.status() == status
-
-    test()
+async def test_requires_exactly_one_valid_host(version: bytes, hosts: list[bytes], status: int, extra: bytes) -> None:
+    async with serving(echo) as world:
+        lines = b"".join(b"Host: %s\r\n" % host for host in hosts)
+        for after_valid_request in (False, True):
+            client = await world.connect()
+            assert not after_valid_request or await client.get() == 200
+            client.send(b"GET / HTTP/%s\r\n%s%s\r\n" % (version, lines, extra))
+            assert await client.status() == status
 
 
-@async_test
 async def test_ignores_host_in_trailers() -> None:
     async with serving(echo) as world:
         client = await world.connect()
@@ -187,25 +168,20 @@ async def test_ignores_host_in_trailers() -> None:
         (b"CONNECT example.com:80 HTTP/1.1\r\nhost: a\r\n\r\n", 501),
     ],
 )
-def test_rejects_malformed_request(sent: bytes, status: int) -> None:
-    @async_test
-    async def test() -> None:
-        async with serving(echo) as world:
-            client = await world.connect()
-            client.send(sent)
-            actual_status, headers, body = await client.response()
-            assert actual_status == status
-            assert headers["connection"] == "close"
-            # Without the CORS headers, a browser script would only see a network error.
-            assert {name: headers.get(name.decode()) for name, _ in COMMON} == {n: v.decode() for n, v in COMMON}
-            assert (headers["content-type"], headers["cache-control"]) == ("application/json", "no-store")
-            assert json.loads(body)["error"].keys() == {"code", "message"}
-            assert await client.read_until_closed() == b""
-
-    test()
+async def test_rejects_malformed_request(sent: bytes, status: int) -> None:
+    async with serving(echo) as world:
+        client = await world.connect()
+        client.send(sent)
+        actual_status, headers, body = await client.response()
+        assert actual_status == status
+        assert headers["connection"] == "close"
+        # Without the CORS headers, a browser script would only see a network error.
+        assert {name: headers.get(name.decode()) for name, _ in COMMON} == {n: v.decode() for n, v in COMMON}
+        assert (headers["content-type"], headers["cache-control"]) == ("application/json", "no-store")
+        assert json.loads(body)["error"].keys() == {"code", "message"}
+        assert await client.read_until_closed() == b""
 
 
-@async_test
 async def test_cors_allows_only_configured_origins() -> None:
     async def app(_: Any, __: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": [*COMMON, (b"content-length", b"0")]})
@@ -223,7 +199,6 @@ async def test_cors_allows_only_configured_origins() -> None:
             assert headers["x-content-type-options"] == "nosniff"
 
 
-@async_test
 async def test_post_from_unlisted_origin_never_reaches_app() -> None:
     async with serving(echo, origins=frozenset([b"https://mine.test"])) as world:
         client = await world.connect()
@@ -232,7 +207,6 @@ async def test_post_from_unlisted_origin_never_reaches_app() -> None:
             assert await client.status() == status
 
 
-@async_test
 async def test_origin_joins_the_vary_line_of_the_application() -> None:
     async def app(_: Any, __: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 304, "headers": [*COMMON, (b"vary", b"accept-encoding")]})
@@ -245,7 +219,6 @@ async def test_origin_joins_the_vary_line_of_the_application() -> None:
         assert [line for line in lines if line.startswith(b"vary:")] == [b"vary: accept-encoding, origin"]
 
 
-@async_test
 async def test_malformed_or_truncated_body_is_reported_as_disconnect() -> None:
     bodies: list[bytes | None] = []
 
@@ -267,7 +240,6 @@ async def test_malformed_or_truncated_body_is_reported_as_disconnect() -> None:
         assert bodies == [None, None]
 
 
-@async_test
 async def test_request_malformed_in_first_read_never_reaches_app() -> None:
     started_paths: list[str] = []
 
@@ -284,7 +256,6 @@ async def test_request_malformed_in_first_read_never_reaches_app() -> None:
     assert started_paths == ["/v1/stream/x"]
 
 
-@async_test
 async def test_garbage_after_request_does_not_affect_its_response() -> None:
     gate = GatedApp()
     async with serving(gate) as world:
@@ -310,25 +281,20 @@ async def test_garbage_after_request_does_not_affect_its_response() -> None:
         ([(b"content-length", b"5")], b"less", b"HTTP/1.1 500"),
     ],
 )
-def test_invalid_response_becomes_500(
+async def test_invalid_response_becomes_500(
     headers: list[tuple[bytes, bytes]], body: bytes, status_line: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 
-    @async_test
-    async def test() -> None:
-        async with serving(app) as world:
-            client = await world.connect()
-            client.send(GET)
-            assert (await client.read_until_closed()).startswith(status_line)
-
-    test()
+    async with serving(app) as world:
+        client = await world.connect()
+        client.send(GET)
+        assert (await client.read_until_closed()).startswith(status_line)
     assert "HTTP request failed" in caplog.text
 
 
-@async_test
 async def test_failure_mid_body_closes_connection() -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": []})

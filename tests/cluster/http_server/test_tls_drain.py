@@ -10,8 +10,10 @@ import pytest
 
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.net.tls import TlsReloader
-from tests.cluster.http_server.harness import async_test, serving, wait_until
+from tests.cluster.http_server.harness import serving, wait_until
 from tests.support.certificates import CertificateAuthority
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 BODY = bytes(8 * MIB)
 
@@ -22,27 +24,22 @@ async def large_response(scope: Any, receive: Any, send: Any) -> None:
 
 
 @pytest.mark.parametrize("is_reading", [True, False], ids=["slow", "stalled"])
-def test_closing_connection_stays_open_only_while_client_reads(is_reading: bool, tmp_path: Path) -> None:
+async def test_closing_connection_stays_open_only_while_client_reads(is_reading: bool, tmp_path: Path) -> None:
     """Regression: the connection was aborted two seconds after the response was written, which truncated it."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-
-    @async_test
-    async def main() -> None:
-        tls = TlsReloader(CertificateAuthority(tmp_path).files("node"))
-        async with serving(large_response, Limits(), tls=tls) as world:
-            with socket.socket() as tcp:
-                tcp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 * KIB)
-                tcp.connect(("127.0.0.1", world.server.port))
-                with await asyncio.to_thread(context.wrap_socket, tcp) as client, client.makefile("rb") as response:
-                    client.sendall(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
-                    while await asyncio.to_thread(response.readline) != b"\r\n":
-                        pass
-                    for _ in range(len(BODY) // MIB):
-                        world.advance_time(20)
-                        if is_reading:
-                            assert len(await asyncio.to_thread(response.read, MIB)) == MIB
-                    if not is_reading:
-                        await wait_until(lambda: not world.connections)
-
-    main()
+    tls = TlsReloader(CertificateAuthority(tmp_path).files("node"))
+    async with serving(large_response, Limits(), tls=tls) as world:
+        with socket.socket() as tcp:
+            tcp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 * KIB)
+            tcp.connect(("127.0.0.1", world.server.port))
+            with await asyncio.to_thread(context.wrap_socket, tcp) as client, client.makefile("rb") as response:
+                client.sendall(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
+                while await asyncio.to_thread(response.readline) != b"\r\n":
+                    pass
+                for _ in range(len(BODY) // MIB):
+                    world.advance_time(20)
+                    if is_reading:
+                        assert len(await asyncio.to_thread(response.read, MIB)) == MIB
+                if not is_reading:
+                    await wait_until(lambda: not world.connections)

@@ -5,6 +5,8 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
@@ -14,9 +16,11 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import POLICY, STATIC_TOKEN
 from tests.cluster.http_api.test_auth import fail_fetch
-from tests.cluster.http_server.harness import RawClient, World, async_test, serving, wait_until
+from tests.cluster.http_server.harness import RawClient, World, serving, wait_until
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import append, create, start_node
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
 LIMITS = replace(Limits(), max_connections=8, max_append_bytes=8 * MIB, max_inflight_bytes=8 * MIB)
 TOKEN = b"authorization: Bearer %s\r\n" % STATIC_TOKEN.encode()
@@ -44,7 +48,6 @@ async def secured(**budget: Any) -> AsyncIterator[tuple[World, Any]]:
         yield world, node
 
 
-@async_test
 async def test_full_listener_evicts_unauthenticated_connections_only() -> None:
     async with secured() as (world, _):
         idle = [await world.connect_and_wait() for _ in range(LIMITS.max_connections)]
@@ -57,7 +60,6 @@ async def test_full_listener_evicts_unauthenticated_connections_only() -> None:
         assert [await authenticated_append(client) for client in clients] == [204] * len(clients)
 
 
-@async_test
 async def test_anonymous_connections_beyond_their_budget_are_closed() -> None:
     async with secured() as (world, _):
         for _ in range(5):
@@ -69,7 +71,6 @@ async def test_anonymous_connections_beyond_their_budget_are_closed() -> None:
         assert (world.server.connections, world.server.rejected["evicted"]) == (3, 3)
 
 
-@async_test
 async def test_unfinished_anonymous_body_does_not_use_the_budget_of_authenticated_bodies() -> None:
     async with secured(permits_per_s=10**6) as (world, node):
         (await world.connect()).send(post(b"public/a", 8 * MIB) + bytes(8 * MIB - 1))
@@ -81,7 +82,6 @@ async def test_unfinished_anonymous_body_does_not_use_the_budget_of_authenticate
         assert await anonymous.status() == 429
 
 
-@async_test
 async def test_unread_anonymous_responses_do_not_use_the_shared_response_budget() -> None:
     async with secured(buffered_bytes=MIB) as (world, node):
         await node.streams.append(append("public/a", bytes(8 * MIB)))
@@ -91,7 +91,6 @@ async def test_unread_anonymous_responses_do_not_use_the_shared_response_budget(
         assert node.app.budget.unsent_bytes == 0
 
 
-@async_test
 async def test_unauthenticated_requests_are_rate_limited_and_authenticated_ones_are_not() -> None:
     async with secured(permits_per_s=1) as (world, _):
         (await world.connect()).send(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n" * 30)
@@ -100,7 +99,6 @@ async def test_unauthenticated_requests_are_rate_limited_and_authenticated_ones_
         assert world.server.requests < 60
 
 
-@async_test
 async def test_half_closed_unauthenticated_client_gets_its_response() -> None:
     async with secured() as (world, _):
         client = await world.connect()

@@ -14,6 +14,8 @@ from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.support.virtual_time_node import simulate
 
+pytestmark = pytest.mark.loop("virtual")
+
 N1, N2, N3 = (NodeId(f"n{number}") for number in range(1, 4))
 LOCAL_INFO = BootstrapInfo(N1, 1, "c-1", bootstrapped=True)
 OLD_ADDRESSES = {N2: parse_address("old:2"), N3: parse_address("old:3")}
@@ -68,83 +70,67 @@ def start_discovery(seeds: list[str], rpc: FakeRpcClient, transport: FakeTranspo
     )
 
 
-def test_finds_members_at_new_addresses() -> None:
-    async def main() -> None:
-        rpc = FakeRpcClient({"new:2": BootstrapInfo(N2, 2, "c-1", bootstrapped=True)})
-        transport = FakeTransport()
-        discovery = start_discovery(["new:2", "new:3"], rpc, transport)
-        await asyncio.sleep(10)
-        assert transport.discovered == [PeerIdentity("c-1", N2, 2, "new:2")]
-        assert rpc.probed.count("new:2") == 1
-        assert 8 <= rpc.probed.count("new:3") <= 12, "an unreachable seed must be retried"
-        rpc.listening["new:3"] = BootstrapInfo(N3, 3, "c-1", bootstrapped=True)
-        await discovery
-        assert transport.discovered[1:] == [PeerIdentity("c-1", N3, 3, "new:3")]
-
-    simulate(main)
+async def test_finds_members_at_new_addresses() -> None:
+    rpc = FakeRpcClient({"new:2": BootstrapInfo(N2, 2, "c-1", bootstrapped=True)})
+    transport = FakeTransport()
+    discovery = start_discovery(["new:2", "new:3"], rpc, transport)
+    await asyncio.sleep(10)
+    assert transport.discovered == [PeerIdentity("c-1", N2, 2, "new:2")]
+    assert rpc.probed.count("new:2") == 1
+    assert 8 <= rpc.probed.count("new:3") <= 12, "an unreachable seed must be retried"
+    rpc.listening["new:3"] = BootstrapInfo(N3, 3, "c-1", bootstrapped=True)
+    await discovery
+    assert transport.discovered[1:] == [PeerIdentity("c-1", N3, 3, "new:3")]
 
 
-def test_sends_no_probes_if_no_member_moved() -> None:
-    async def main() -> None:
-        rpc, transport = FakeRpcClient({}), FakeTransport()
-        await start_discovery(["old:3", "old:2"], rpc, transport)
-        await start_discovery([], rpc, transport)
-        transport.connected = {N2, N3}
-        await start_discovery(["new:2"], rpc, transport)
-        assert not rpc.probed
-
-    simulate(main)
+async def test_sends_no_probes_if_no_member_moved() -> None:
+    rpc, transport = FakeRpcClient({}), FakeTransport()
+    await start_discovery(["old:3", "old:2"], rpc, transport)
+    await start_discovery([], rpc, transport)
+    transport.connected = {N2, N3}
+    await start_discovery(["new:2"], rpc, transport)
+    assert not rpc.probed
 
 
-def test_stops_when_all_peers_are_connected() -> None:
-    async def main() -> None:
-        rpc, transport = FakeRpcClient({}), FakeTransport()
-        discovery = start_discovery(["new:2"], rpc, transport)
-        await asyncio.sleep(5)
-        assert not discovery.done()
-        transport.connected = {N2, N3}
-        await discovery
-        assert not transport.discovered
-
-    simulate(main)
+async def test_stops_when_all_peers_are_connected() -> None:
+    rpc, transport = FakeRpcClient({}), FakeTransport()
+    discovery = start_discovery(["new:2"], rpc, transport)
+    await asyncio.sleep(5)
+    assert not discovery.done()
+    transport.connected = {N2, N3}
+    await discovery
+    assert not transport.discovered
 
 
-def test_node_without_known_peers_finds_a_member() -> None:
+async def test_node_without_known_peers_finds_a_member() -> None:
     """The node joined, stopped before it received the log, and then moved, so no member can dial it."""
-
-    async def main() -> None:
-        transport = FakeTransport({})
-        await start_discovery(
-            ["any:1"], FakeRpcClient({"any:1": BootstrapInfo(N3, 3, "c-1", bootstrapped=True)}), transport
-        )
-        assert transport.discovered == [PeerIdentity("c-1", N3, 3, "any:1")]
-
-    simulate(main)
+    transport = FakeTransport({})
+    await start_discovery(
+        ["any:1"], FakeRpcClient({"any:1": BootstrapInfo(N3, 3, "c-1", bootstrapped=True)}), transport
+    )
+    assert transport.discovered == [PeerIdentity("c-1", N3, 3, "any:1")]
 
 
-def test_ignores_nodes_that_fail_validation() -> None:
-    async def main() -> None:
-        rpc = FakeRpcClient(
-            {
-                "itself:1": BootstrapInfo(N1, 1, "c-1", bootstrapped=True),
-                "wiped:2": BootstrapInfo(N2, 22, "c-1", bootstrapped=True),
-                "other:3": BootstrapInfo(N3, 3, "c-2", bootstrapped=True),
-            }
-        )
-        transport = FakeTransport()
-        discovery = start_discovery([*rpc.listening], rpc, transport)
-        await asyncio.sleep(5)
-        discovery.cancel()
-        assert not transport.discovered
-        rpc.listening["empty:3"] = BootstrapInfo(N3, 3)
-        discovery = start_discovery(["empty:3"], rpc, transport)
-        await asyncio.sleep(5)
-        assert not transport.discovered
-        rpc.listening["empty:3"] = BootstrapInfo(N3, 3, "c-1", bootstrapped=True)
-        await discovery
-        assert transport.discovered == [PeerIdentity("c-1", N3, 3, "empty:3")]
-
-    simulate(main)
+async def test_ignores_nodes_that_fail_validation() -> None:
+    rpc = FakeRpcClient(
+        {
+            "itself:1": BootstrapInfo(N1, 1, "c-1", bootstrapped=True),
+            "wiped:2": BootstrapInfo(N2, 22, "c-1", bootstrapped=True),
+            "other:3": BootstrapInfo(N3, 3, "c-2", bootstrapped=True),
+        }
+    )
+    transport = FakeTransport()
+    discovery = start_discovery([*rpc.listening], rpc, transport)
+    await asyncio.sleep(5)
+    discovery.cancel()
+    assert not transport.discovered
+    rpc.listening["empty:3"] = BootstrapInfo(N3, 3)
+    discovery = start_discovery(["empty:3"], rpc, transport)
+    await asyncio.sleep(5)
+    assert not transport.discovered
+    rpc.listening["empty:3"] = BootstrapInfo(N3, 3, "c-1", bootstrapped=True)
+    await discovery
+    assert transport.discovered == [PeerIdentity("c-1", N3, 3, "empty:3")]
 
 
 def test_reports_conflict_while_seed_belongs_to_another_cluster(
@@ -164,13 +150,10 @@ def test_reports_conflict_while_seed_belongs_to_another_cluster(
     assert "seed address other:3 belongs to cluster c-2, but this node belongs to cluster c-1" in error
 
 
-def test_keeps_address_of_connected_member() -> None:
-    async def main() -> None:
-        transport = FakeTransport()
-        transport.connected = {N2}
-        await start_discovery(
-            ["new:2"], FakeRpcClient({"new:2": BootstrapInfo(N2, 2, "c-1", bootstrapped=True)}), transport
-        )
-        assert not transport.discovered
-
-    simulate(main)
+async def test_keeps_address_of_connected_member() -> None:
+    transport = FakeTransport()
+    transport.connected = {N2}
+    await start_discovery(
+        ["new:2"], FakeRpcClient({"new:2": BootstrapInfo(N2, 2, "c-1", bootstrapped=True)}), transport
+    )
+    assert not transport.discovered

@@ -24,6 +24,8 @@ from durable_streams_cluster.transport.rpc_codec import (
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.support.virtual_time_node import simulate
 
+pytestmark = pytest.mark.loop("virtual")
+
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
 INITIAL = {N1: "host:1", N2: "host:2", N3: "host:3"}
 WRITE_S = 0.01
@@ -154,268 +156,224 @@ def accept_joins(leader: Node, *members: Member) -> Callable[[str, Join], Member
     return handle_join
 
 
-def test_bootstraps_single_node_cluster_without_peers() -> None:
-    async def main() -> None:
-        for initial in ({}, {N1: "host:1"}):
-            node = Node(FakeNetwork(), N1, 7, initial)
-            await node.start().running
-            initial_members = (Member(N1, 7, "host:1"),)
-            assert node.writes == [
-                StoredIdentity(N1, 7, derive_cluster_id(initial_members), initial_members, bootstrapped=True)
-            ]
-            assert node.joiner._members == {}
-            assert node.joiner.on_bootstrap_info(BootstrapInfo(N2, 2)).bootstrapped
-
-    simulate(main)
+async def test_bootstraps_single_node_cluster_without_peers() -> None:
+    for initial in ({}, {N1: "host:1"}):
+        node = Node(FakeNetwork(), N1, 7, initial)
+        await node.start().running
+        initial_members = (Member(N1, 7, "host:1"),)
+        assert node.writes == [
+            StoredIdentity(N1, 7, derive_cluster_id(initial_members), initial_members, bootstrapped=True)
+        ]
+        assert node.joiner._members == {}
+        assert node.joiner.on_bootstrap_info(BootstrapInfo(N2, 2)).bootstrapped
 
 
-def test_three_nodes_bootstrap_together() -> None:
-    async def main() -> None:
-        nodes = [node.start() for node in three_nodes(FakeNetwork())]
-        await wait_until_joined(*nodes)
-        initial_members = tuple(Member(name, number, INITIAL[name]) for number, name in enumerate(INITIAL, 1))
-        for node in nodes:
-            stored_identity = node.disk
-            assert (stored_identity.initial_members, stored_identity.cluster, stored_identity.bootstrapped) == (
-                initial_members,
-                derive_cluster_id(initial_members),
-                True,
-            )
-            assert [identity.bootstrapped for identity in node.writes] == [False, True]
-            assert node.joiner._members == INITIAL
-            assert node.joiner.wait_reason == ""
-
-    simulate(main)
+async def test_three_nodes_bootstrap_together() -> None:
+    nodes = [node.start() for node in three_nodes(FakeNetwork())]
+    await wait_until_joined(*nodes)
+    initial_members = tuple(Member(name, number, INITIAL[name]) for number, name in enumerate(INITIAL, 1))
+    for node in nodes:
+        stored_identity = node.disk
+        assert (stored_identity.initial_members, stored_identity.cluster, stored_identity.bootstrapped) == (
+            initial_members,
+            derive_cluster_id(initial_members),
+            True,
+        )
+        assert [identity.bootstrapped for identity in node.writes] == [False, True]
+        assert node.joiner._members == INITIAL
+        assert node.joiner.wait_reason == ""
 
 
-def test_bootstrap_waits_for_missing_node_and_names_it() -> None:
-    async def main() -> None:
-        net = FakeNetwork()
-        one, two, three = three_nodes(net)
-        async with killed_on_exit(one, two, three):
-            one.start(), two.start()
-            await asyncio.sleep(120)
-            assert len(net.sent_infos) < 120 / RETRY_INTERVAL_S * 8, "waiting nodes must pause between requests"
-            assert one.joiner.wait_reason == two.joiner.wait_reason == "waiting for n3 to bootstrap the cluster"
-            assert not one.writes + two.writes
-            await wait_until_joined(one, two, three.start())
-            assert one.disk.cluster == two.disk.cluster == three.disk.cluster
-
-    simulate(main)
+async def test_bootstrap_waits_for_missing_node_and_names_it() -> None:
+    net = FakeNetwork()
+    one, two, three = three_nodes(net)
+    async with killed_on_exit(one, two, three):
+        one.start(), two.start()
+        await asyncio.sleep(120)
+        assert len(net.sent_infos) < 120 / RETRY_INTERVAL_S * 8, "waiting nodes must pause between requests"
+        assert one.joiner.wait_reason == two.joiner.wait_reason == "waiting for n3 to bootstrap the cluster"
+        assert not one.writes + two.writes
+        await wait_until_joined(one, two, three.start())
+        assert one.disk.cluster == two.disk.cluster == three.disk.cluster
 
 
-def test_bootstrap_info_is_persisted_before_it_is_sent() -> None:
+async def test_bootstrap_info_is_persisted_before_it_is_sent() -> None:
     """``FakeNetwork`` checks this invariant in every test. This test shows that the check covers every state."""
-
-    async def main() -> None:
-        net = FakeNetwork()
-        nodes = [node.start() for node in three_nodes(net)]
-        await wait_until_joined(*nodes)
-        assert {(bool(info.initial_members), info.bootstrapped) for info in net.sent_infos} >= {
-            (False, False),
-            (True, False),
-        }
-        response = await net.exchange_bootstrap_info("host:2", BootstrapInfo(N4, 4))
-        assert (response.initial_members, response.bootstrapped) == (nodes[1].disk.initial_members, True)
-
-    simulate(main)
+    net = FakeNetwork()
+    nodes = [node.start() for node in three_nodes(net)]
+    await wait_until_joined(*nodes)
+    assert {(bool(info.initial_members), info.bootstrapped) for info in net.sent_infos} >= {
+        (False, False),
+        (True, False),
+    }
+    response = await net.exchange_bootstrap_info("host:2", BootstrapInfo(N4, 4))
+    assert (response.initial_members, response.bootstrapped) == (nodes[1].disk.initial_members, True)
 
 
 @pytest.mark.parametrize("write", [1, 2])
 @pytest.mark.parametrize("name", [N1, N3])
-def test_bootstrap_resumes_after_crash_at_any_write(name: NodeId, write: int) -> None:
-    async def main() -> None:
-        nodes = three_nodes(FakeNetwork())
-        victim = nodes[list(INITIAL).index(name)]
-        victim.crash_at_write = write
-        for node in nodes:
-            node.start()
-        with contextlib.suppress(asyncio.CancelledError):
-            await victim.running
+async def test_bootstrap_resumes_after_crash_at_any_write(name: NodeId, write: int) -> None:
+    nodes = three_nodes(FakeNetwork())
+    victim = nodes[list(INITIAL).index(name)]
+    victim.crash_at_write = write
+    for node in nodes:
+        node.start()
+    with contextlib.suppress(asyncio.CancelledError):
+        await victim.running
+    await asyncio.sleep(5)
+    victim.start()
+    await wait_until_joined(*nodes)
+    assert len({node.disk.initial_members for node in nodes}) == 1
+
+
+async def test_wiped_initial_member_joins_existing_cluster() -> None:
+    net = FakeNetwork()
+    one, *_ = nodes = three_nodes(net)
+    for node in nodes:
+        node.start()
+    await wait_until_joined(*nodes)
+    cluster = one.disk.cluster
+    wiped = Node(net, N3, 30)
+    async with killed_on_exit(*nodes, wiped):
+        wiped.start()
         await asyncio.sleep(5)
-        victim.start()
-        await wait_until_joined(*nodes)
-        assert len({node.disk.initial_members for node in nodes}) == 1
-
-    simulate(main)
-
-
-def test_wiped_initial_member_joins_existing_cluster() -> None:
-    async def main() -> None:
-        net = FakeNetwork()
-        one, *_ = nodes = three_nodes(net)
-        for node in nodes:
-            node.start()
-        await wait_until_joined(*nodes)
-        cluster = one.disk.cluster
-        wiped = Node(net, N3, 30)
-        async with killed_on_exit(*nodes, wiped):
-            wiped.start()
-            await asyncio.sleep(5)
-            assert wiped.joiner.wait_reason == "cannot join via host:2: no leader"
-            assert not wiped.writes
-            net.handle_join = accept_joins(one)
-            await wait_until_joined(wiped)
-            peers = (N1, "host:1"), (N2, "host:2")
-            expected = StoredIdentity(N3, 30, cluster, bootstrapped=True, peers=peers)
-            assert wiped.writes == [expected], "a wiped node must not become an initial voter"
-            address, request, requested_cluster = net.requests[-1]
-            assert request == Join(Member(N3, 30, "host:3", is_voter=False, auto_promote=True))
-            assert requested_cluster == cluster, (
-                "the request must name the cluster, because another one may now use the address"
-            )
-            assert address == "host:1"
-            assert wiped.joiner._members == INITIAL
-
-    simulate(main)
+        assert wiped.joiner.wait_reason == "cannot join via host:2: no leader"
+        assert not wiped.writes
+        net.handle_join = accept_joins(one)
+        await wait_until_joined(wiped)
+        peers = (N1, "host:1"), (N2, "host:2")
+        expected = StoredIdentity(N3, 30, cluster, bootstrapped=True, peers=peers)
+        assert wiped.writes == [expected], "a wiped node must not become an initial voter"
+        address, request, requested_cluster = net.requests[-1]
+        assert request == Join(Member(N3, 30, "host:3", is_voter=False, auto_promote=True))
+        assert requested_cluster == cluster, (
+            "the request must name the cluster, because another one may now use the address"
+        )
+        assert address == "host:1"
+        assert wiped.joiner._members == INITIAL
 
 
-def test_join_retries_each_address_until_accepted() -> None:
-    async def main() -> None:
-        net = FakeNetwork()
-        leader = Node(net, N1, 1, {}).start()
-        await wait_until_joined(leader)
-        joining = Node(net, N4, 4, {}, ["host:9", "host:1"], "host:4")
-        async with killed_on_exit(leader, joining):
-            joining.start()
-            await asyncio.sleep(10 * RETRY_INTERVAL_S)
-            assert joining.joiner.wait_reason == "cannot join via host:1: no leader"
-            assert not joining.writes
-            net.handle_join = lambda address, request: MemberChangeResponse(
-                result=MemberChangeResponse.REJECTED, message="this directory was removed"
-            )
-            await asyncio.sleep(10 * RETRY_INTERVAL_S)
-            assert joining.joiner.wait_reason == "cannot join via host:1: this directory was removed"
-            assert not joining.joiner.on_bootstrap_info(BootstrapInfo(N2, 2)).bootstrapped
-            net.handle_join = accept_joins(leader)
-            await wait_until_joined(joining)
-            assert joining.writes == [
-                StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
-            ]
-            assert joining.joiner._members == {N1: "host:1", N4: "host:4"}
-
-    simulate(main)
-
-
-def test_join_is_restricted_to_required_cluster() -> None:
-    """Otherwise a mistyped address could make a node under repair quarantine its data."""
-
-    async def main() -> None:
-        net = FakeNetwork()
-        joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        async with killed_on_exit(joining):
-            joining.joiner = ClusterJoiner(stored_identity=joining.disk, persist=joining._persist, rpc=net)
-            net.nodes[joining.address] = joining
-            joining.running = asyncio.create_task(joining.joiner.run(joining.address, {}, joining.join, "c-own"))
-            await asyncio.sleep(1)
-            for cluster, should_join in (("c-other", False), ("c-own", True)):
-                joining.joiner.on_bootstrap_info(
-                    BootstrapInfo(N1, 1, cluster, bootstrapped=True, members=(Member(N4, 4, "host:4"),))
-                )
-                await asyncio.sleep(5 * RETRY_INTERVAL_S)
-                assert joining.running.done() is should_join
-            assert joining.disk.cluster == "c-own"
-
-    simulate(main)
-
-
-def test_join_ignores_response_with_invalid_members() -> None:
-    async def main() -> None:
-        net = FakeNetwork()
-        leader = Node(net, N1, 1, {}).start()
-        await wait_until_joined(leader)
-        joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        async with killed_on_exit(leader, joining):
-            net.handle_join = accept_joins(leader, Member(N1, 1, "nowhere"))
-            joining.start()
-            await asyncio.sleep(5)
-            assert not joining.writes
-            assert joining.joiner.wait_reason.startswith("cannot join via 'nowhere' is not HOST:PORT")
-            net.handle_join = accept_joins(leader)
-            await wait_until_joined(joining)
-
-    simulate(main)
-
-
-def test_join_resumes_after_crash_before_persisting() -> None:
-    async def main() -> None:
-        net = FakeNetwork()
-        leader = Node(net, N1, 1, {}).start()
-        await wait_until_joined(leader)
-        net.handle_join = accept_joins(leader)
-        joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        joining.crash_at_write = 1
+async def test_join_retries_each_address_until_accepted() -> None:
+    net = FakeNetwork()
+    leader = Node(net, N1, 1, {}).start()
+    await wait_until_joined(leader)
+    joining = Node(net, N4, 4, {}, ["host:9", "host:1"], "host:4")
+    async with killed_on_exit(leader, joining):
         joining.start()
-        with contextlib.suppress(asyncio.CancelledError):
-            await joining.running
-        assert not joining.disk.bootstrapped
-        await wait_until_joined(joining.start())
-        assert [request for _, request, _ in net.requests] == [
-            Join(Member(N4, 4, "host:4", is_voter=False, auto_promote=True))
-        ] * 2
-        assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
-
-    simulate(main)
-
-
-def test_initial_member_that_joins_own_cluster_keeps_initial_members() -> None:
-    """The log lacks the initial membership. Without its own copy, this voter would never campaign."""
-
-    async def main() -> None:
-        net = FakeNetwork()
-        nodes = three_nodes(net)
-        late = nodes[2]
-        late.crash_at_write = 2
-        for node in nodes:
-            node.start()
-        await wait_until_joined(*nodes[:2])
-        with contextlib.suppress(asyncio.CancelledError):
-            await late.running
-        assert (late.disk.initial_members, late.disk.bootstrapped) == (nodes[0].disk.initial_members, False)
-        net.handle_join = accept_joins(nodes[0])
-        late.initial, late.join = {}, ["host:1"]
-        await wait_until_joined(late.start())
-        assert late.disk.peers == ((N1, "host:1"), (N2, "host:2"))
-        assert replace(late.disk, peers=()) == StoredIdentity(
-            N3, 3, nodes[0].disk.cluster, nodes[0].disk.initial_members, bootstrapped=True
+        await asyncio.sleep(10 * RETRY_INTERVAL_S)
+        assert joining.joiner.wait_reason == "cannot join via host:1: no leader"
+        assert not joining.writes
+        net.handle_join = lambda address, request: MemberChangeResponse(
+            result=MemberChangeResponse.REJECTED, message="this directory was removed"
         )
-
-    simulate(main)
-
-
-def test_join_discards_initial_members_of_another_cluster() -> None:
-    async def main() -> None:
-        net = FakeNetwork()
-        leader = Node(net, N1, 1, {}).start()
-        await wait_until_joined(leader)
+        await asyncio.sleep(10 * RETRY_INTERVAL_S)
+        assert joining.joiner.wait_reason == "cannot join via host:1: this directory was removed"
+        assert not joining.joiner.on_bootstrap_info(BootstrapInfo(N2, 2)).bootstrapped
         net.handle_join = accept_joins(leader)
-        joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
-        initial_members = (Member(N2, 2, "host:2"), Member(N4, 4, "host:4"))
-        joining.disk = joining.initial_identity = StoredIdentity(
-            N4, 4, derive_cluster_id(initial_members), initial_members
-        )
-        await wait_until_joined(joining.start())
-        assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
-
-    simulate(main)
+        await wait_until_joined(joining)
+        assert joining.writes == [
+            StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
+        ]
+        assert joining.joiner._members == {N1: "host:1", N4: "host:4"}
 
 
-def test_restart_does_not_bootstrap_again() -> None:
-    async def main() -> None:
-        nodes = three_nodes(FakeNetwork())
-        for node in nodes:
-            node.start()
-        await wait_until_joined(*nodes)
-        one = nodes[0]
-        await one.restart()
-        await wait_until_joined(one)
-        one.initial, one.join = {}, ["host:9"]
-        await one.restart()
-        await wait_until_joined(one)
-        assert len(one.writes) == 2
-        assert one.joiner._members == INITIAL
+async def test_join_is_restricted_to_required_cluster() -> None:
+    """Otherwise a mistyped address could make a node under repair quarantine its data."""
+    net = FakeNetwork()
+    joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
+    async with killed_on_exit(joining):
+        joining.joiner = ClusterJoiner(stored_identity=joining.disk, persist=joining._persist, rpc=net)
+        net.nodes[joining.address] = joining
+        joining.running = asyncio.create_task(joining.joiner.run(joining.address, {}, joining.join, "c-own"))
+        await asyncio.sleep(1)
+        for cluster, should_join in (("c-other", False), ("c-own", True)):
+            joining.joiner.on_bootstrap_info(
+                BootstrapInfo(N1, 1, cluster, bootstrapped=True, members=(Member(N4, 4, "host:4"),))
+            )
+            await asyncio.sleep(5 * RETRY_INTERVAL_S)
+            assert joining.running.done() is should_join
+        assert joining.disk.cluster == "c-own"
 
-    simulate(main)
+
+async def test_join_ignores_response_with_invalid_members() -> None:
+    net = FakeNetwork()
+    leader = Node(net, N1, 1, {}).start()
+    await wait_until_joined(leader)
+    joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
+    async with killed_on_exit(leader, joining):
+        net.handle_join = accept_joins(leader, Member(N1, 1, "nowhere"))
+        joining.start()
+        await asyncio.sleep(5)
+        assert not joining.writes
+        assert joining.joiner.wait_reason.startswith("cannot join via 'nowhere' is not HOST:PORT")
+        net.handle_join = accept_joins(leader)
+        await wait_until_joined(joining)
+
+
+async def test_join_resumes_after_crash_before_persisting() -> None:
+    net = FakeNetwork()
+    leader = Node(net, N1, 1, {}).start()
+    await wait_until_joined(leader)
+    net.handle_join = accept_joins(leader)
+    joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
+    joining.crash_at_write = 1
+    joining.start()
+    with contextlib.suppress(asyncio.CancelledError):
+        await joining.running
+    assert not joining.disk.bootstrapped
+    await wait_until_joined(joining.start())
+    assert [request for _, request, _ in net.requests] == [
+        Join(Member(N4, 4, "host:4", is_voter=False, auto_promote=True))
+    ] * 2
+    assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
+
+
+async def test_initial_member_that_joins_own_cluster_keeps_initial_members() -> None:
+    """The log lacks the initial membership. Without its own copy, this voter would never campaign."""
+    net = FakeNetwork()
+    nodes = three_nodes(net)
+    late = nodes[2]
+    late.crash_at_write = 2
+    for node in nodes:
+        node.start()
+    await wait_until_joined(*nodes[:2])
+    with contextlib.suppress(asyncio.CancelledError):
+        await late.running
+    assert (late.disk.initial_members, late.disk.bootstrapped) == (nodes[0].disk.initial_members, False)
+    net.handle_join = accept_joins(nodes[0])
+    late.initial, late.join = {}, ["host:1"]
+    await wait_until_joined(late.start())
+    assert late.disk.peers == ((N1, "host:1"), (N2, "host:2"))
+    assert replace(late.disk, peers=()) == StoredIdentity(
+        N3, 3, nodes[0].disk.cluster, nodes[0].disk.initial_members, bootstrapped=True
+    )
+
+
+async def test_join_discards_initial_members_of_another_cluster() -> None:
+    net = FakeNetwork()
+    leader = Node(net, N1, 1, {}).start()
+    await wait_until_joined(leader)
+    net.handle_join = accept_joins(leader)
+    joining = Node(net, N4, 4, {}, ["host:1"], "host:4")
+    initial_members = (Member(N2, 2, "host:2"), Member(N4, 4, "host:4"))
+    joining.disk = joining.initial_identity = StoredIdentity(N4, 4, derive_cluster_id(initial_members), initial_members)
+    await wait_until_joined(joining.start())
+    assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
+
+
+async def test_restart_does_not_bootstrap_again() -> None:
+    nodes = three_nodes(FakeNetwork())
+    for node in nodes:
+        node.start()
+    await wait_until_joined(*nodes)
+    one = nodes[0]
+    await one.restart()
+    await wait_until_joined(one)
+    one.initial, one.join = {}, ["host:9"]
+    await one.restart()
+    await wait_until_joined(one)
+    assert len(one.writes) == 2
+    assert one.joiner._members == INITIAL
 
 
 def logged_reasons(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -466,11 +424,8 @@ def test_logs_alternating_wait_reasons_once_each(caplog: pytest.LogCaptureFixtur
         simulate(main)
 
 
-def test_logged_wait_reasons_are_bounded() -> None:
-    async def main() -> None:
-        joiner = Node(FakeNetwork(), N1, 1).start().joiner
-        for number in range(10 * MAX_LOGGED_REASONS):
-            joiner._set_wait_reason(f"reason {number}")
-            assert len(joiner._logged) <= MAX_LOGGED_REASONS
-
-    simulate(main)
+async def test_logged_wait_reasons_are_bounded() -> None:
+    joiner = Node(FakeNetwork(), N1, 1).start().joiner
+    for number in range(10 * MAX_LOGGED_REASONS):
+        joiner._set_wait_reason(f"reason {number}")
+        assert len(joiner._logged) <= MAX_LOGGED_REASONS

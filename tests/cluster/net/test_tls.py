@@ -16,7 +16,6 @@ from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.net import listener
 from durable_streams_cluster.net.tls import TlsReloader
-from tests.cluster.auth.factories import async_test
 from tests.support.certificates import CertificateAuthority
 from tests.support.http_stack import http_server
 
@@ -66,7 +65,6 @@ async def get(server: HttpServer, context: ssl.SSLContext | None, times: int = 1
         writer.close()
 
 
-@async_test
 async def test_sends_repeated_large_responses(tmp_path: Path) -> None:
     """Responses larger than the write buffer exercise pausing and resuming of the TLS transport."""
     ca = CertificateAuthority(tmp_path)
@@ -75,7 +73,6 @@ async def test_sends_repeated_large_responses(tmp_path: Path) -> None:
         assert (body, server_cert["subject"]) == (b"()", ((("commonName", "node"),),))
 
 
-@async_test
 async def test_requires_trusted_client_certificate(tmp_path: Path) -> None:
     ca, other_ca = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "other")
     async with serving(TlsReloader(ca.files("node", verify_peers=True))) as server:
@@ -90,7 +87,6 @@ async def test_requires_trusted_client_certificate(tmp_path: Path) -> None:
         assert server.requests == 1
 
 
-@async_test
 async def test_aborts_oldest_handshake_at_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "MAX_HANDSHAKES", 3)
     ca = CertificateAuthority(tmp_path)
@@ -106,7 +102,6 @@ async def test_aborts_oldest_handshake_at_limit(tmp_path: Path, monkeypatch: pyt
         assert not any(reader.at_eof() for reader in idle_clients[3:])
 
 
-@async_test
 async def test_new_connections_use_reloaded_certificate(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ca = CertificateAuthority(tmp_path)
     certificates = TlsReloader(ca.files("node"))
@@ -125,7 +120,6 @@ async def test_new_connections_use_reloaded_certificate(tmp_path: Path, caplog: 
         assert (await get(server, client_context(ca)))[1]["subject"] == ((("commonName", "new"),),)
 
 
-@async_test
 async def test_idle_handshake_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An incomplete handshake counts toward the connection limit and has its own timeout."""
     monkeypatch.setattr("durable_streams_cluster.net.listener.HANDSHAKE_TIMEOUT_S", 0.2)
@@ -150,7 +144,6 @@ def test_rejects_unusable_files(tmp_path: Path) -> None:
         TlsReloader(TlsFiles(good.certificate, good.key, good.key))
 
 
-@async_test
 async def test_rejects_expired_client_certificate(tmp_path: Path) -> None:
     ca = CertificateAuthority(tmp_path)
     files = ca.files("node", verify_peers=True)

@@ -4,9 +4,12 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
+import pytest
+
 from durable_streams_cluster.common.limits import UnauthenticatedLimits
 from durable_streams_cluster.net.unauthenticated import GRACE_S, UnauthenticatedPool
-from tests.support.virtual_time_node import simulate
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def new_pool(now_s: Callable[[], float] = lambda: 0.0) -> UnauthenticatedPool:
@@ -49,17 +52,14 @@ def test_evicts_largest_holder_of_memory_unless_it_is_alone() -> None:
     assert evicted == ["a1"]
 
 
-def test_rate_limits_work_until_a_connection_authenticates() -> None:
-    async def scenario() -> None:
-        pool, done = new_pool(), list[str]()
-        names = [f"a{number}" for number in range(100)]
-        add_all(pool, *names)
-        for name in names:
-            pool.run_rate_limited(name, partial(done.append, name))
-        await asyncio.sleep(1.05)
-        assert done == names[:12]  # The burst, and ten per second.
-        pool.discard("a99")
-        await asyncio.sleep(0)
-        assert done[12:] == ["a99"]
-
-    simulate(scenario)
+async def test_rate_limits_work_until_a_connection_authenticates() -> None:
+    pool, done = new_pool(), list[str]()
+    names = [f"a{number}" for number in range(100)]
+    add_all(pool, *names)
+    for name in names:
+        pool.run_rate_limited(name, partial(done.append, name))
+    await asyncio.sleep(1.05)
+    assert done == names[:12]  # The burst, and ten per second.
+    pool.discard("a99")
+    await asyncio.sleep(0)
+    assert done[12:] == ["a99"]

@@ -2,7 +2,8 @@
 
 import asyncio
 import gc
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
@@ -15,7 +16,7 @@ from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.slots import SlotMap
 from tests.support.link import MemoryChannel, memory_pipe
-from tests.support.virtual_time_node import World, create, settle, simulate, start_node
+from tests.support.virtual_time_node import World, create, settle, start_node
 
 MEMBERS = ("a", "b", "c")
 
@@ -64,23 +65,20 @@ class LinkFixture:
         return self.channels[address]
 
 
-def run_with_link(script: Callable[[LinkFixture], Awaitable[None]], limits: Limits | None = None) -> None:
+@asynccontextmanager
+async def running_link(limits: Limits | None = None) -> AsyncIterator[LinkFixture]:
     """Run a script once the client has found the leader and the stream ``s`` exists. Then check that nothing leaked."""
-
-    async def main() -> None:
-        unhandled: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
-        link = LinkFixture(await start_node(), limits or Limits())
-        await link.client.create(create("s"))
-        await asyncio.sleep(1)
-        await script(link)
-        await link.client.aclose()
-        for server in link.servers.values():
-            await server.aclose()
-        await settle()
-        assert (link.client.pending_writes, link.client.inflight_bytes, link.budget.unsent_bytes) == (0, 0, 0)
-        assert not any(link.world.metrics.live_readers.values())
-        gc.collect()
-        assert unhandled == []
-
-    simulate(main)
+    unhandled: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
+    link = LinkFixture(await start_node(), limits or Limits())
+    await link.client.create(create("s"))
+    await asyncio.sleep(1)
+    yield link
+    await link.client.aclose()
+    for server in link.servers.values():
+        await server.aclose()
+    await settle()
+    assert (link.client.pending_writes, link.client.inflight_bytes, link.budget.unsent_bytes) == (0, 0, 0)
+    assert not any(link.world.metrics.live_readers.values())
+    gc.collect()
+    assert unhandled == []

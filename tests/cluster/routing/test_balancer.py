@@ -1,7 +1,10 @@
 """A leader's answers to the balancer, with scripted followers."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
 
 from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.ids import Index, Term
@@ -10,27 +13,26 @@ from durable_streams_cluster.raft.messages import Heartbeat, TimeoutNow
 from durable_streams_cluster.routing.balancer import REPORT, TRANSFER, LeaderBalancer
 from durable_streams_cluster.routing.directory import ShardMember
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, FakeFollowers, start_leader
-from tests.support.virtual_time_node import settle, simulate
+from tests.support.virtual_time_node import settle
+
+pytestmark = pytest.mark.loop("virtual")
 
 
-def run_with_leader(script: Callable[[Driver, FakeFollowers, SingleShardCalls], Awaitable[None]]) -> None:
+@asynccontextmanager
+async def observing_leader() -> AsyncIterator[tuple[Driver, FakeFollowers, SingleShardCalls]]:
     """Run a script on the leader of a new shard, once it has observed its voters for long enough."""
-
-    async def main() -> None:
-        driver, followers = await start_leader()
-        calls = SingleShardCalls()
-        members = {node: ShardMember(node, "", "", machine=f"{node}.host") for node in driver.status().membership.nodes}
-        tracking = asyncio.create_task(LeaderBalancer(driver, calls, lambda: members).track_voters())
-        await asyncio.sleep(6)
-        await script(driver, followers, calls)
-        tracking.cancel()
-        driver.close()
-
-    simulate(main)
+    driver, followers = await start_leader()
+    calls = SingleShardCalls()
+    members = {node: ShardMember(node, "", "", machine=f"{node}.host") for node in driver.status().membership.nodes}
+    tracking = asyncio.create_task(LeaderBalancer(driver, calls, lambda: members).track_voters())
+    await asyncio.sleep(6)
+    yield driver, followers, calls
+    tracking.cancel()
+    driver.close()
 
 
-def test_failed_transfer_withdraws_all_transferees() -> None:
-    async def script(_: Driver, followers: FakeFollowers, calls: SingleShardCalls) -> None:
+async def test_failed_transfer_withdraws_all_transferees() -> None:
+    async with observing_leader() as (_, followers, calls):
         report = await calls.call(0, REPORT, True, timeout_s=1)
         assert report.transferees == {node: f"{node}.host" for node in (FIRST_PEER, SECOND_PEER)}
         assert not await calls.call(0, TRANSFER, SECOND_PEER, timeout_s=10)
@@ -38,11 +40,9 @@ def test_failed_transfer_withdraws_all_transferees() -> None:
         await asyncio.sleep(10)
         assert (await calls.call(0, REPORT, True, timeout_s=1)).transferees == {}
 
-    run_with_leader(script)
 
-
-def test_leader_that_was_chosen_by_a_transfer_refuses_to_be_moved() -> None:
-    async def script(driver: Driver, followers: FakeFollowers, calls: SingleShardCalls) -> None:
+async def test_leader_that_was_chosen_by_a_transfer_refuses_to_be_moved() -> None:
+    async with observing_leader() as (driver, followers, calls):
         term = Term(driver.group.term + 1)
         followers.deliver(FIRST_PEER, Heartbeat(term, Index(0), 0))
         await settle()
@@ -51,5 +51,3 @@ def test_leader_that_was_chosen_by_a_transfer_refuses_to_be_moved() -> None:
         assert (await calls.call(0, REPORT, True, timeout_s=1)).transferees == {}
         assert not await calls.call(0, TRANSFER, FIRST_PEER, timeout_s=10)
         assert followers.transferees == []
-
-    run_with_leader(script)

@@ -24,7 +24,9 @@ from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.slots import DIRECTORY_STREAM
 from tests.support.sharded import Deployment, MemoryDirectoryCache, ShardNode, running_shards
-from tests.support.virtual_time_node import StallingKv, create, simulate
+from tests.support.virtual_time_node import StallingKv, create
+
+pytestmark = pytest.mark.loop("virtual")
 
 DIRECTORY = apply_registration(create_directory("c0", 3), Registration(1, 3, ShardEntry("c1")))
 
@@ -61,15 +63,11 @@ def test_refuses_conflicting_registration(registration: Registration, problem: s
         apply_registration(DIRECTORY, registration)
 
 
-def test_no_client_can_name_or_list_the_directory() -> None:
+async def test_no_client_can_name_or_list_the_directory() -> None:
     with pytest.raises(BadRequest):
         validate_path(DIRECTORY_STREAM, "path", 1024, by_gateway=True)
-
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            assert (await deployment.shards[1].router.list_streams("", "", 10)).streams == []
-
-    simulate(main)
+    async with running_shards(2) as deployment:
+        assert (await deployment.shards[1].router.list_streams("", "", 10)).streams == []
 
 
 def test_file_keeps_the_directory_and_ignores_damage(tmp_path: Path) -> None:
@@ -81,137 +79,110 @@ def test_file_keeps_the_directory_and_ignores_damage(tmp_path: Path) -> None:
     assert file.load() is None
 
 
-def test_topology_follows_addresses_and_leaders_of_other_shards() -> None:
-    async def main() -> None:
-        async with running_shards(3) as deployment:
-            observer, moved = deployment.shards[1].sharded, deployment.shards[2]
-            reports = [observer.describe()]
-            observer.subscribe(lambda: reports.append(observer.describe()))
-            assert (reports[0].deployment, reports[0].shard) == ("c0", 1)
-            assert [shard.leader for shard in reports[0].shards] == [moved.member.node] * 3
-            moved.member = replace(moved.member, client_address="moved:2")
-            await asyncio.sleep(2)
-            assert reports[-1].shards[2].nodes[0].target == "moved:2"
-            deployment.cut(2)
-            await asyncio.sleep(1)
-            assert reports[-1].shards[2].leader == ""
-
-    simulate(main)
+async def test_topology_follows_addresses_and_leaders_of_other_shards() -> None:
+    async with running_shards(3) as deployment:
+        observer, moved = deployment.shards[1].sharded, deployment.shards[2]
+        reports = [observer.describe()]
+        observer.subscribe(lambda: reports.append(observer.describe()))
+        assert (reports[0].deployment, reports[0].shard) == ("c0", 1)
+        assert [shard.leader for shard in reports[0].shards] == [moved.member.node] * 3
+        moved.member = replace(moved.member, client_address="moved:2")
+        await asyncio.sleep(2)
+        assert reports[-1].shards[2].nodes[0].target == "moved:2"
+        deployment.cut(2)
+        await asyncio.sleep(1)
+        assert reports[-1].shards[2].leader == ""
 
 
-def test_restarted_node_serves_and_routes_while_shard_0_is_down() -> None:
-    async def main() -> None:
-        async with running_shards(3) as deployment:
-            deployment.cut(0)
-            await deployment.restart(1)
-            for shard in (1, 2):
-                assert isinstance(await deployment.shards[1].router.create(create(deployment.path_on(shard))), Created)
-
-    simulate(main)
+async def test_restarted_node_serves_and_routes_while_shard_0_is_down() -> None:
+    async with running_shards(3) as deployment:
+        deployment.cut(0)
+        await deployment.restart(1)
+        for shard in (1, 2):
+            assert isinstance(await deployment.shards[1].router.create(create(deployment.path_on(shard))), Created)
 
 
 @pytest.mark.parametrize("keeps_cache", [False, True])
-def test_empty_cluster_cannot_take_over_a_shard(keeps_cache: bool) -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            previous, path = deployment.shards[1], deployment.path_on(1)
-            await previous.stop()
-            cache = previous.cache if keeps_cache else MemoryDirectoryCache()
-            node = await start_cluster(deployment, 1, StallingKv(), cache)
-            assert "cluster c1 serves that shard" in str(node.world.fatal[0])
-            with pytest.raises(Unavailable):
-                await node.router.head(path)
-            with pytest.raises(Unavailable):
-                await node.router.create(create(path))
-
-    simulate(main)
+async def test_empty_cluster_cannot_take_over_a_shard(keeps_cache: bool) -> None:
+    async with running_shards(2) as deployment:
+        previous, path = deployment.shards[1], deployment.path_on(1)
+        await previous.stop()
+        cache = previous.cache if keeps_cache else MemoryDirectoryCache()
+        node = await start_cluster(deployment, 1, StallingKv(), cache)
+        assert "cluster c1 serves that shard" in str(node.world.fatal[0])
+        with pytest.raises(Unavailable):
+            await node.router.head(path)
+        with pytest.raises(Unavailable):
+            await node.router.create(create(path))
 
 
 @pytest.mark.parametrize("shard", [0, 1])
-def test_recovered_shard_replaces_its_predecessor_in_the_same_deployment(shard: int) -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            previous, other, path = deployment.shards[shard], deployment.shards[1 - shard], deployment.path_on(shard)
-            await other.router.create(create(path))
-            node = await start_cluster(deployment, shard, await stop_and_recover(previous), previous.cache)
-            assert node.world.fatal == []
-            assert node.sharded.directory.deployment_id == "c0"
-            assert other.sharded.describe().shards[shard].cluster == node.cluster
-            assert isinstance(await other.router.head(path), StreamInfo)
-
-    simulate(main)
+async def test_recovered_shard_replaces_its_predecessor_in_the_same_deployment(shard: int) -> None:
+    async with running_shards(2) as deployment:
+        previous, other, path = deployment.shards[shard], deployment.shards[1 - shard], deployment.path_on(shard)
+        await other.router.create(create(path))
+        node = await start_cluster(deployment, shard, await stop_and_recover(previous), previous.cache)
+        assert node.world.fatal == []
+        assert node.sharded.directory.deployment_id == "c0"
+        assert other.sharded.describe().shards[shard].cluster == node.cluster
+        assert isinstance(await other.router.head(path), StreamInfo)
 
 
-def test_replaced_cluster_stops_when_it_returns() -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            old = deployment.shards[1]
-            cache = MemoryDirectoryCache(old.cache.directory)
-            await (await start_cluster(deployment, 1, await stop_and_recover(old), cache)).stop()
-            deployment.shards[1] = old
-            await deployment.restart(1)
-            await asyncio.sleep(2)
-            assert "cluster new1" in str(deployment.shards[1].world.fatal[0])
-
-    simulate(main)
+async def test_replaced_cluster_stops_when_it_returns() -> None:
+    async with running_shards(2) as deployment:
+        old = deployment.shards[1]
+        cache = MemoryDirectoryCache(old.cache.directory)
+        await (await start_cluster(deployment, 1, await stop_and_recover(old), cache)).stop()
+        deployment.shards[1] = old
+        await deployment.restart(1)
+        await asyncio.sleep(2)
+        assert "cluster new1" in str(deployment.shards[1].world.fatal[0])
 
 
-def test_restored_shard_cannot_take_over_in_a_running_deployment() -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            kv = await stop_and_recover(deployment.shards[1])
-            node = await start_cluster(deployment, 1, kv, MemoryDirectoryCache())
-            assert "cluster c1 serves that shard" in str(node.world.fatal[0])
-            assert not node.sharded.check_assigned()[0]
-
-    simulate(main)
+async def test_restored_shard_cannot_take_over_in_a_running_deployment() -> None:
+    async with running_shards(2) as deployment:
+        kv = await stop_and_recover(deployment.shards[1])
+        node = await start_cluster(deployment, 1, kv, MemoryDirectoryCache())
+        assert "cluster c1 serves that shard" in str(node.world.fatal[0])
+        assert not node.sharded.check_assigned()[0]
 
 
-def test_restored_deployment_gets_a_new_id_and_forgets_the_old_addresses() -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            path = deployment.path_on(1)
-            await deployment.shards[0].router.create(create(path))
-            stores = [await stop_and_recover(node) for node in deployment.shards]
-            first = await start_cluster(deployment, 0, stores[0], MemoryDirectoryCache())
-            assert first.sharded.directory.deployment_id == "new0"
-            assert first.sharded.directory.members_of(1) == ()
-            await start_cluster(deployment, 1, stores[1], MemoryDirectoryCache())
-            assert isinstance(await first.router.head(path), StreamInfo)
-
-    simulate(main)
+async def test_restored_deployment_gets_a_new_id_and_forgets_the_old_addresses() -> None:
+    async with running_shards(2) as deployment:
+        path = deployment.path_on(1)
+        await deployment.shards[0].router.create(create(path))
+        stores = [await stop_and_recover(node) for node in deployment.shards]
+        first = await start_cluster(deployment, 0, stores[0], MemoryDirectoryCache())
+        assert first.sharded.directory.deployment_id == "new0"
+        assert first.sharded.directory.members_of(1) == ()
+        await start_cluster(deployment, 1, stores[1], MemoryDirectoryCache())
+        assert isinstance(await first.router.head(path), StreamInfo)
 
 
-def test_refused_cluster_does_not_route_to_the_deployment() -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            kv, path = await stop_and_recover(deployment.shards[1]), deployment.path_on(0)
-            await deployment.shards[0].router.create(create(path))
-            node = await start_cluster(deployment, 1, kv, MemoryDirectoryCache())
-            with pytest.raises(Unavailable):
-                await node.router.delete(Delete(path))
-            assert isinstance(await deployment.shards[0].router.head(path), StreamInfo)
-
-    simulate(main)
+async def test_refused_cluster_does_not_route_to_the_deployment() -> None:
+    async with running_shards(2) as deployment:
+        kv, path = await stop_and_recover(deployment.shards[1]), deployment.path_on(0)
+        await deployment.shards[0].router.create(create(path))
+        node = await start_cluster(deployment, 1, kv, MemoryDirectoryCache())
+        with pytest.raises(Unavailable):
+            await node.router.delete(Delete(path))
+        assert isinstance(await deployment.shards[0].router.head(path), StreamInfo)
 
 
-def test_link_without_deployment_id_serves_only_the_directory() -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            dial, path = partial(deployment.dial, deployment.shards[1], 0, lambda: ""), deployment.path_on(0)
-            client = ShardClient(0, lambda: ["seed:1"], dial, deployment.limits, Metrics(), cache_bytes=0)
-            assert (await anext(client.stream(WATCH, True))).deployment == "c0"
-            for request in (
-                lambda: client.create(create(path)),
-                lambda: client.delete(Delete(DIRECTORY_STREAM)),
-                lambda: client.head(path),
-                lambda: client.read(DIRECTORY_STREAM, OffsetSentinel.START),
-                lambda: client.list_streams("", "", 1),
-                lambda: client.call(HOLD, Hold("h"), timeout_s=5),
-                lambda: anext(client.stream(Method("other.watch", bool, bool), True)),
-            ):
-                with pytest.raises(BadRequest, match="without a deployment ID"):
-                    await request()
-            await client.aclose()
-
-    simulate(main)
+async def test_link_without_deployment_id_serves_only_the_directory() -> None:
+    async with running_shards(2) as deployment:
+        dial, path = partial(deployment.dial, deployment.shards[1], 0, lambda: ""), deployment.path_on(0)
+        client = ShardClient(0, lambda: ["seed:1"], dial, deployment.limits, Metrics(), cache_bytes=0)
+        assert (await anext(client.stream(WATCH, True))).deployment == "c0"
+        for request in (
+            lambda: client.create(create(path)),
+            lambda: client.delete(Delete(DIRECTORY_STREAM)),
+            lambda: client.head(path),
+            lambda: client.read(DIRECTORY_STREAM, OffsetSentinel.START),
+            lambda: client.list_streams("", "", 1),
+            lambda: client.call(HOLD, Hold("h"), timeout_s=5),
+            lambda: anext(client.stream(Method("other.watch", bool, bool), True)),
+        ):
+            with pytest.raises(BadRequest, match="without a deployment ID"):
+                await request()
+        await client.aclose()

@@ -39,9 +39,11 @@ from durable_streams_cluster.streams.commands import (
 )
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Deleted, LeaseNotHeld, MetadataReplaced, NotFound
-from tests.cluster.routing.link_fixture import MEMBERS, LinkFixture, run_with_link
+from tests.cluster.routing.link_fixture import MEMBERS, running_link
 from tests.support.link import memory_pipe
 from tests.support.virtual_time_node import append, content, create, settle, stream_exists
+
+pytestmark = pytest.mark.loop("virtual")
 
 START = OffsetSentinel.START
 ECHO = Method("test.echo", str, str)
@@ -70,8 +72,8 @@ async def follow(streams: StreamService, path: str, received: bytearray) -> None
 # --- Requests.
 
 
-def test_appends_share_one_frame_while_an_earlier_batch_is_unanswered() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_appends_share_one_frame_while_an_earlier_batch_is_unanswered() -> None:
+    async with running_link() as link:
         channel = link.channels["a"]
         channel.delay_s = 0.02
         writes = [link.client.append(append("s", b"0"))]
@@ -86,11 +88,9 @@ def test_appends_share_one_frame_while_an_earlier_batch_is_unanswered() -> None:
         assert channel.sent_frames == sent_frames + 1
         assert await content(link.world, "s") == b"0123456789"
 
-    run_with_link(script)
 
-
-def test_deferred_append_is_sent_within_a_tick_if_no_result_arrives() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_deferred_append_is_sent_within_a_tick_if_no_result_arrives() -> None:
+    async with running_link() as link:
         link.channels["a"].other.delay_s = 4 * TICK_S
         first = link.client.append(append("s", b"0"))
         await asyncio.sleep(0.001)
@@ -100,11 +100,9 @@ def test_deferred_append_is_sent_within_a_tick_if_no_result_arrives() -> None:
         for write in (first, second):
             assert isinstance(await write, Appended)
 
-    run_with_link(script)
 
-
-def test_results_equal_those_of_the_local_service() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_results_equal_those_of_the_local_service() -> None:
+    async with running_link() as link:
         client, local = link.client, link.world.streams
         for body in (b"one", bytes(100 * KIB), b"three"):
             assert isinstance(await client.append(append("s", body)), Appended)
@@ -121,22 +119,18 @@ def test_results_equal_those_of_the_local_service() -> None:
         assert await client.delete(Delete("s")) == Deleted(soft=False)
         assert await client.head("s") == await client.read("s", START) == NotFound()
 
-    run_with_link(script)
-
 
 @pytest.mark.parametrize("error", [OverQuota("full", 60), BadRequest("body", "is wrong", "code"), Unavailable("no")])
-def test_errors_keep_their_type_and_fields(error: Exception) -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_errors_keep_their_type_and_fields(error: Exception) -> None:
+    async with running_link() as link:
         link.world.streams.append = Mock(side_effect=error)  # type: ignore[method-assign]
         with pytest.raises(type(error)) as raised:
             await link.client.append(append("s"))
         assert (str(raised.value), vars(raised.value)) == (str(error), vars(error))
 
-    run_with_link(script)
 
-
-def test_writes_of_one_iteration_share_a_frame_and_need_no_task() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_writes_of_one_iteration_share_a_frame_and_need_no_task() -> None:
+    async with running_link() as link:
         channel, tasks = link.channels["a"], asyncio.all_tasks()
         frames = channel.sent_frames, channel.other.sent_frames
         futures = [link.client.append(append("s")) for _ in range(100)]
@@ -145,25 +139,21 @@ def test_writes_of_one_iteration_share_a_frame_and_need_no_task() -> None:
         assert {type(await future) for future in futures} == {Appended}
         assert (channel.sent_frames, channel.other.sent_frames) == (frames[0] + 1, frames[1] + 1)
 
-    run_with_link(script)
 
-
-def test_rejects_writes_over_the_limit_but_not_heartbeats() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_rejects_writes_over_the_limit_but_not_heartbeats() -> None:
+    async with running_link(replace(Limits(), max_pending_proposals=4)) as link:
         futures = [link.client.append(append("s")) for _ in range(4)]
         with pytest.raises(Overloaded, match="nothing was stored"):
             link.client.append(append("s"))
         assert await link.client.renew_lease(RenewLease("s")) == LeaseNotHeld()
         await asyncio.gather(*futures)
 
-    run_with_link(script, replace(Limits(), max_pending_proposals=4))
-
 
 # --- Failover.
 
 
-def test_prefers_the_leader_and_rarely_retries_an_unreachable_one() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_prefers_the_leader_and_rarely_retries_an_unreachable_one() -> None:
+    async with running_link() as link:
         assert (link.dialed, link.connected) == (["c", "a"], ["a"])
         link.unreachable.add("b")
         link.elect("b")
@@ -174,11 +164,9 @@ def test_prefers_the_leader_and_rarely_retries_an_unreachable_one() -> None:
         await asyncio.sleep(31)
         assert link.connected == ["b"]
 
-    run_with_link(script)
 
-
-def test_leader_change_holds_back_only_the_streams_with_writes_in_flight() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_leader_change_holds_back_only_the_streams_with_writes_in_flight() -> None:
+    async with running_link() as link:
         await link.client.create(create("t"))
         link.channels["a"].delay_s = 2
         first = link.client.append(append("s", b"1"))
@@ -192,14 +180,11 @@ def test_leader_change_holds_back_only_the_streams_with_writes_in_flight() -> No
         await asyncio.sleep(3)
         assert link.connected == ["b"]
 
-    run_with_link(script)
-
 
 @pytest.mark.parametrize("delay_s", [0, 0.1, 0.7])
-def test_drain_neither_fails_nor_reorders_writes(delay_s: float) -> None:
+async def test_drain_neither_fails_nor_reorders_writes(delay_s: float) -> None:
     """With the longest delay, the member stops submitting writes while some are on their way."""
-
-    async def script(link: LinkFixture) -> None:
+    async with running_link() as link:
         link.channels["a"].delay_s = link.channels["a"].other.delay_s = delay_s
         futures = []
         for number in range(200):
@@ -210,11 +195,9 @@ def test_drain_neither_fails_nor_reorders_writes(delay_s: float) -> None:
         await asyncio.gather(*futures)
         assert await content(link.world, "s") == b"".join(b"%d." % number for number in range(200))
 
-    run_with_link(script)
 
-
-def test_write_that_a_stopping_node_refuses_is_resent_before_later_ones() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_write_that_a_stopping_node_refuses_is_resent_before_later_ones() -> None:
+    async with running_link() as link:
         submit, refusals = link.world.streams.append, [b"2"]
 
         def refuse_once(command: Append) -> WriteFuture:
@@ -227,11 +210,9 @@ def test_write_that_a_stopping_node_refuses_is_resent_before_later_ones() -> Non
         await asyncio.gather(*(link.client.append(append("s", body)) for body in (b"1", b"2", b"3")))
         assert await content(link.world, "s") == b"123"
 
-    run_with_link(script)
 
-
-def test_never_resends_a_write_with_unknown_outcome() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_never_resends_a_write_with_unknown_outcome() -> None:
+    async with running_link() as link:
         link.channels["a"].other.delay_s = 1
         lost = link.client.append(append("s", b"1"))
         await asyncio.sleep(0.5)
@@ -241,11 +222,9 @@ def test_never_resends_a_write_with_unknown_outcome() -> None:
         await link.client.append(append("s", b"2"))
         assert await content(link.world, "s") == b"12"
 
-    run_with_link(script)
 
-
-def test_leaves_a_frozen_member_as_soon_as_another_one_leads() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_leaves_a_frozen_member_as_soon_as_another_one_leads() -> None:
+    async with running_link() as link:
         await link.client.create(create("t"))
         link.channels["a"].freeze()
         link.unreachable.add("a")
@@ -258,11 +237,9 @@ def test_leaves_a_frozen_member_as_soon_as_another_one_leads() -> None:
             await stuck
         assert DEAD_AFTER_S - 0.5 <= now_s() - started_s <= DEAD_AFTER_S + 0.5
 
-    run_with_link(script)
 
-
-def test_producer_retries_as_soon_as_a_frozen_leader_is_replaced() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_producer_retries_as_soon_as_a_frozen_leader_is_replaced() -> None:
+    async with running_link() as link:
         link.channels["a"].freeze()
         link.unreachable.add("a")
         link.elect("b")
@@ -275,12 +252,10 @@ def test_producer_retries_as_soon_as_a_frozen_leader_is_replaced() -> None:
         await asyncio.sleep(1)
         assert await content(link.world, "s") == b"1"
 
-    run_with_link(script)
-
 
 @pytest.mark.parametrize("has_client_left", [False, True])
-def test_stalled_member_does_not_submit_the_writes_that_arrived_meanwhile(has_client_left: bool) -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_stalled_member_does_not_submit_the_writes_that_arrived_meanwhile(has_client_left: bool) -> None:
+    async with running_link() as link:
         (server_link,) = link.servers["a"].links
         server_link._writes._last_tick_s -= 2 * MAX_STALL_S
         if has_client_left:
@@ -290,11 +265,9 @@ def test_stalled_member_does_not_submit_the_writes_that_arrived_meanwhile(has_cl
         assert await content(link.world, "s") == b"12"
         assert server_link._writes._is_draining
 
-    run_with_link(script)
 
-
-def test_short_pause_of_the_leader_fails_nothing() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_short_pause_of_the_leader_fails_nothing() -> None:
+    async with running_link() as link:
         channel = link.channels["a"]
         channel.freeze()
         link.unreachable.add("a")
@@ -306,12 +279,10 @@ def test_short_pause_of_the_leader_fails_nothing() -> None:
         await asyncio.gather(*futures)
         assert (await content(link.world, "s"), link.connected) == (b"123", ["a"])
 
-    run_with_link(script)
-
 
 @pytest.mark.parametrize("fault", ["unreachable", "leaderless"])
-def test_requests_for_an_unavailable_shard_fail_after_the_queue_timeout(fault: str) -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_requests_for_an_unavailable_shard_fail_after_the_queue_timeout(fault: str) -> None:
+    async with running_link() as link:
         if fault == "unreachable":
             link.unreachable.update(MEMBERS)
             link.channels["a"].sever()
@@ -329,14 +300,12 @@ def test_requests_for_an_unavailable_shard_fail_after_the_queue_timeout(fault: s
         await queued
         assert await content(link.world, "s") == b"later"
 
-    run_with_link(script)
-
 
 # --- Live reads.
 
 
-def test_live_reader_misses_nothing_across_failovers() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_live_reader_misses_nothing_across_failovers() -> None:
+    async with running_link() as link:
         received, expected = bytearray(), b""
         reader = asyncio.create_task(follow(link.client, "s", received))
         for step in range(60):
@@ -352,11 +321,9 @@ def test_live_reader_misses_nothing_across_failovers() -> None:
         await reader
         assert received == expected
 
-    run_with_link(script)
 
-
-def test_live_reader_renews_the_ttl_on_every_member() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_live_reader_renews_the_ttl_on_every_member() -> None:
+    async with running_link() as link:
         await link.client.create(create("t", ttl_s=4))
         with link.client.watch("t"):
             for leader in MEMBERS:
@@ -366,14 +333,12 @@ def test_live_reader_renews_the_ttl_on_every_member() -> None:
         await asyncio.sleep(10)
         assert not await stream_exists(link.world, "t")
 
-    run_with_link(script)
-
 
 # --- Flow control.
 
 
-def test_large_append_on_a_narrow_link_delays_only_its_own_stream() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_large_append_on_a_narrow_link_delays_only_its_own_stream() -> None:
+    async with running_link() as link:
         await link.client.create(create("t"))
         link.channels["a"].bytes_per_s = 256 * KIB
         started_s = now_s()
@@ -385,11 +350,9 @@ def test_large_append_on_a_narrow_link_delays_only_its_own_stream() -> None:
         outcomes: Any = await asyncio.gather(*futures)
         assert [outcome.next_offset.position for outcome in outcomes] == [16 * MIB, 16 * MIB + 5]
 
-    run_with_link(script)
 
-
-def test_large_pages_on_a_narrow_link_are_bounded_and_delay_nothing_small() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_large_pages_on_a_narrow_link_are_bounded_and_delay_nothing_small() -> None:
+    async with running_link() as link:
         paths, received = [f"large{number}" for number in range(10)], bytearray()
         for path in paths:
             await link.world.streams.create(create(path))
@@ -405,11 +368,9 @@ def test_large_pages_on_a_narrow_link_are_bounded_and_delay_nothing_small() -> N
         assert all(isinstance(page, Page) and page.size == MIB for page in await reads)
         reader.cancel()
 
-    run_with_link(script)
 
-
-def test_slow_repeated_read_does_not_delay_other_responses_after_the_backlog_has_gone() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_slow_repeated_read_does_not_delay_other_responses_after_the_backlog_has_gone() -> None:
+    async with running_link() as link:
         read, read_paths, may_finish = link.world.streams.read, [], asyncio.Event()
 
         async def stall_repeated_read(path: str, *args: Any, **kwargs: Any) -> Any:
@@ -435,14 +396,12 @@ def test_slow_repeated_read_does_not_delay_other_responses_after_the_backlog_has
         may_finish.set()
         await stalled
 
-    run_with_link(script)
-
 
 @pytest.mark.parametrize("kind", ["listing", "call"])
-def test_burst_of_small_replies_does_not_close_the_link(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_burst_of_small_replies_does_not_close_the_link(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_requests, "MAX_SMALL_REPLY_BYTES", 2 * MAX_BACKLOG_BYTES)
+    async with running_link() as link:
 
-    async def script(link: LinkFixture) -> None:
         async def pad(request: str) -> str:
             return request.ljust(20 * KIB)
 
@@ -461,27 +420,23 @@ def test_burst_of_small_replies_does_not_close_the_link(kind: str, monkeypatch: 
         assert {type(error) for error in errors} == ({Overloaded} if kind == "listing" else set())
         assert not channel.is_closed
 
-    run_with_link(script)
 
-
-def test_live_reads_at_their_limit_leave_capacity_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_live_reads_at_their_limit_leave_capacity_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_requests, "MAX_REQUESTS", 1)
-
-    async def script(link: LinkFixture) -> None:
+    async with running_link() as link:
         await link.client.create(create("t"))
         with link.client.watch("s"), link.client.watch("t"):
             await asyncio.sleep(1)
             assert link.world.metrics.live_readers["follow"] == 1
             assert isinstance(await link.client.head("s"), StreamInfo)
 
-    run_with_link(script)
-
 
 # --- Calls.
 
 
-def test_storage_error_during_a_call_leaves_its_outcome_unknown() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_storage_error_during_a_call_leaves_its_outcome_unknown() -> None:
+    async with running_link() as link:
+
         async def store_and_fail(path: str) -> str:
             await link.world.streams.append(append(path))
             raise StorageError("failed to read a block")
@@ -490,11 +445,9 @@ def test_storage_error_during_a_call_leaves_its_outcome_unknown() -> None:
         with pytest.raises(OutcomeUnknown):
             await link.calls.call(1, ECHO, "s", timeout_s=5)
 
-    run_with_link(script)
 
-
-def test_call_returns_the_response_or_the_error_and_is_never_repeated() -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_call_returns_the_response_or_the_error_and_is_never_repeated() -> None:
+    async with running_link() as link:
         requests = []
 
         async def echo(request: str) -> str:
@@ -518,12 +471,10 @@ def test_call_returns_the_response_or_the_error_and_is_never_repeated() -> None:
             await link.calls.call(1, ECHO, "lost", timeout_s=5)
         assert requests == ["invalid", "slow", "moved", "lost"]
 
-    run_with_link(script)
-
 
 @pytest.mark.parametrize("ending", ["complete", "cancel", "sever", "drain"])
-def test_streaming_call_has_backpressure_and_survives_a_leader_change(ending: str) -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_streaming_call_has_backpressure_and_survives_a_leader_change(ending: str) -> None:
+    async with running_link() as link:
         produced, finished = [], asyncio.Event()
 
         async def chunks(count: int) -> AsyncIterator[bytes]:
@@ -551,8 +502,6 @@ def test_streaming_call_has_backpressure_and_survives_a_leader_change(ending: st
         await asyncio.sleep(1)
         assert link.connected == ["b"]
 
-    run_with_link(script)
-
 
 # --- Invalid input.
 
@@ -570,13 +519,11 @@ def test_streaming_call_has_backpressure_and_survives_a_leader_change(ending: st
     ],
     ids=["empty", "unknown kind", "false ack", "short fragment", "not msgpack", "invalid UTF-8", "internal command"],
 )
-def test_invalid_frame_closes_only_its_link(frame: bytes) -> None:
-    async def script(link: LinkFixture) -> None:
+async def test_invalid_frame_closes_only_its_link(frame: bytes) -> None:
+    async with running_link() as link:
         attacker, server_end = memory_pipe()
         accepted = link.servers["a"].accept(server_end, link.world.streams)
         attacker.send(frame)
         await accepted.wait_closed()
         assert str(accepted.close_reason).startswith("protocol error")
         assert isinstance(await link.client.append(append("s")), Appended)
-
-    run_with_link(script)

@@ -15,7 +15,6 @@ from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 from durable_streams_cluster.common.clock import SystemClock
-from tests.cluster.auth.factories import async_test
 from tests.cluster.server.access_harness import (
     ALL_SCOPES,
     BINARY,
@@ -398,7 +397,6 @@ async def find_violations(deployment: Deployment, server: str, table: Mapping[st
 
 
 @pytest.mark.parametrize("server", ["node", "gateway"])
-@async_test
 async def test_every_http_route_enforces_every_check(server: str, tmp_path: Path) -> None:
     async with running_deployment(tmp_path) as deployment:
         assert {name.split()[0] for name in HTTP} == set(deployment.apps[server].route_names)
@@ -407,7 +405,6 @@ async def test_every_http_route_enforces_every_check(server: str, tmp_path: Path
 
 
 @pytest.mark.parametrize("server", ["node", "gateway"])
-@async_test
 async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> None:
     table = {name: row for name, row in RPCS.items() if server == "node" or not name.startswith("Admin.")}
     async with running_deployment(tmp_path) as deployment:

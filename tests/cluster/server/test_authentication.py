@@ -26,7 +26,8 @@ from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import admin_pb2, streams_pb2
 from tests.cluster.auth.factories import SIGNING_KEY
 from tests.cluster.http_server.harness import wait_until
-from tests.cluster.transport.harness import run
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 SERVICES = (streams_pb2.DESCRIPTOR.services_by_name["Streams"], admin_pb2.DESCRIPTOR.services_by_name["Admin"])
 
@@ -62,30 +63,26 @@ async def status_of_every_rpc(port: int) -> dict[str, grpc.StatusCode]:
 
 
 @pytest.mark.parametrize("joined", [False, True], ids=["before the join", "after the join"])
-def test_node_rejects_every_call_without_credentials(tmp_path: Path, *, joined: bool) -> None:
+async def test_node_rejects_every_call_without_credentials(tmp_path: Path, *, joined: bool) -> None:
     (tmp_path / "auth.toml").write_text(f'[signing]\nkeys = ["{SIGNING_KEY}"]')
     settings = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
     settings |= {"in-memory": "true"} if joined else {"data-dir": str(tmp_path / "data"), "join": "127.0.0.1:1"}
     config = Config.load(settings, {}, None)
-
-    async def main() -> None:
-        node = await open_node(
-            config,
-            Security(str(tmp_path / "auth.toml"), None, clock=SystemClock(), supervisor=Supervisor(Metrics())),
-            Metrics(),
-        )
-        ready: list[Addresses] = []
-        starting = asyncio.create_task(node.start(ready.append))
-        try:
-            await wait_until(lambda: bool(ready) if joined else "cannot join" in node._check_cluster()[1])
-            codes = await status_of_every_rpc(node._grpc.port)
-            assert codes == dict.fromkeys(codes, grpc.StatusCode.UNAUTHENTICATED)
-            async with httpx.AsyncClient() as client:
-                assert (await client.get(f"http://127.0.0.1:{node._ops.port}/readyz")).is_success is joined
-                if joined:
-                    assert (await client.put(f"http://{ready[0].http}/v1/stream/s")).status_code == 401
-        finally:
-            starting.cancel()
-            await node.stop()
-
-    run(main())
+    node = await open_node(
+        config,
+        Security(str(tmp_path / "auth.toml"), None, clock=SystemClock(), supervisor=Supervisor(Metrics())),
+        Metrics(),
+    )
+    ready: list[Addresses] = []
+    starting = asyncio.create_task(node.start(ready.append))
+    try:
+        await wait_until(lambda: bool(ready) if joined else "cannot join" in node._check_cluster()[1])
+        codes = await status_of_every_rpc(node._grpc.port)
+        assert codes == dict.fromkeys(codes, grpc.StatusCode.UNAUTHENTICATED)
+        async with httpx.AsyncClient() as client:
+            assert (await client.get(f"http://127.0.0.1:{node._ops.port}/readyz")).is_success is joined
+            if joined:
+                assert (await client.put(f"http://{ready[0].http}/v1/stream/s")).status_code == 401
+    finally:
+        starting.cancel()
+        await node.stop()

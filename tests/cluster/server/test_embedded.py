@@ -25,9 +25,10 @@ from durable_streams_cluster.server import embedded
 from durable_streams_proto.v1.admin_pb2 import StatusRequest
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
-from tests.cluster.transport.harness import run
 from tests.support import asgi
 from tests.support.asgi import Exchange
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 PUT = "PUT /v1/stream/s\ncontent-type: text/plain\n\none"
 POST = "POST /v1/stream/s\ncontent-type: text/plain\n\ntwo"
@@ -103,7 +104,7 @@ def test_constructor_rejects_invalid_setting(settings: dict[str, Any], expected:
         EmbeddedNode("./data", **settings)
 
 
-def test_ignores_environment_and_leaves_process_state_unchanged(
+async def test_ignores_environment_and_leaves_process_state_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DURABLE_STREAMS_NODE", "other")
@@ -115,15 +116,12 @@ def test_ignores_environment_and_leaves_process_state_unchanged(
         loggers = [(logging.getLogger(name).level, logging.getLogger(name).handlers[:]) for name in names]
         return [handlers, loggers, listening_sockets()]
 
-    async def main() -> None:
-        before = process_state()
-        async with EmbeddedNode(tmp_path / "data") as node:
-            assert process_state() == before
-            assert node._config.node == "n1"
-            assert node.target is None
+    before = process_state()
+    async with EmbeddedNode(tmp_path / "data") as node:
         assert process_state() == before
-
-    run(main())
+        assert node._config.node == "n1"
+        assert node.target is None
+    assert process_state() == before
 
 
 def test_package_imports_dependencies_lazily() -> None:
@@ -148,48 +146,36 @@ def test_import_error_names_missing_extra() -> None:
 # --- Startup and shutdown.
 
 
-def test_responds_503_while_stopped_and_keeps_data_across_restarts(tmp_path: Path) -> None:
+async def test_responds_503_while_stopped_and_keeps_data_across_restarts(tmp_path: Path) -> None:
     node = EmbeddedNode(tmp_path / "data")
     app = node.asgi
-
-    async def main() -> None:
-        for content in (b"one", b"onetwo", b"onetwotwo"):
-            assert (await read(node))[0] == 503
-            async with node as entered:
-                assert entered is node
-                assert node.asgi is app
-                await send_request(node, PUT)
-                assert await read(node) == (200, content)
-                await send_request(node, POST)
+    for content in (b"one", b"onetwo", b"onetwotwo"):
         assert (await read(node))[0] == 503
-
-    run(main())
-
-
-def test_rejects_entering_running_node() -> None:
-    async def main() -> None:
-        node = EmbeddedNode(None)
-        async with node:
-            with pytest.raises(RuntimeError, match="already running"):
-                await node.__aenter__()
-            assert (await send_request(node, PUT)).status == 201
-
-    run(main())
+        async with node as entered:
+            assert entered is node
+            assert node.asgi is app
+            await send_request(node, PUT)
+            assert await read(node) == (200, content)
+            await send_request(node, POST)
+    assert (await read(node))[0] == 503
 
 
-def test_data_dir_is_locked_exclusively(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with EmbeddedNode(tmp_path / "data"):
-            second = EmbeddedNode(tmp_path / "data")
-            with pytest.raises(
-                DataDirLocked, match=r"in use by another process .*run a single worker process, or run a"
-            ):
-                await second.__aenter__()
-            assert (await read(second))[0] == 503
-        async with second:
-            assert (await send_request(second, PUT)).status == 201
+async def test_rejects_entering_running_node() -> None:
+    node = EmbeddedNode(None)
+    async with node:
+        with pytest.raises(RuntimeError, match="already running"):
+            await node.__aenter__()
+        assert (await send_request(node, PUT)).status == 201
 
-    run(main())
+
+async def test_data_dir_is_locked_exclusively(tmp_path: Path) -> None:
+    async with EmbeddedNode(tmp_path / "data"):
+        second = EmbeddedNode(tmp_path / "data")
+        with pytest.raises(DataDirLocked, match=r"in use by another process .*run a single worker process, or run a"):
+            await second.__aenter__()
+        assert (await read(second))[0] == 503
+    async with second:
+        assert (await send_request(second, PUT)).status == 201
 
 
 @pytest.mark.integration
@@ -207,58 +193,47 @@ def test_data_dir_is_interchangeable_with_serve_command(tmp_path: Path) -> None:
         assert client.get(f"{server.url}/v1/stream/s").content == b"onetwo"
 
 
-def test_exit_ends_live_reads_with_control_event() -> None:
-    async def main() -> None:
-        async with EmbeddedNode(None) as node:
-            await send_request(node, PUT)
-            tail = start_request(node, TAIL)
-            await wait_for_first_chunk(tail)
-        await tail.finish()
-        assert tail.ended
-        assert tail.response_chunks[-1].startswith(b"event: control\n")
-
-    run(main())
+async def test_exit_ends_live_reads_with_control_event() -> None:
+    async with EmbeddedNode(None) as node:
+        await send_request(node, PUT)
+        tail = start_request(node, TAIL)
+        await wait_for_first_chunk(tail)
+    await tail.finish()
+    assert tail.ended
+    assert tail.response_chunks[-1].startswith(b"event: control\n")
 
 
-def test_drain_ends_live_reads_but_allows_writes() -> None:
+async def test_drain_ends_live_reads_but_allows_writes() -> None:
     """ASGI servers wait for open responses before they shut down the application."""
-
-    async def main() -> None:
-        node = EmbeddedNode(None)
+    node = EmbeddedNode(None)
+    node.drain()
+    async with node:
+        await send_request(node, PUT)
+        tail = start_request(node, TAIL)
+        await wait_for_first_chunk(tail)
         node.drain()
-        async with node:
-            await send_request(node, PUT)
-            tail = start_request(node, TAIL)
-            await wait_for_first_chunk(tail)
-            node.drain()
-            await tail.finish()
-            assert tail.response_chunks[-1].startswith(b"event: control\n")
-            assert (await send_request(node, POST)).status == 204
-
-    run(main())
+        await tail.finish()
+        assert tail.response_chunks[-1].startswith(b"event: control\n")
+        assert (await send_request(node, POST)).status == 204
 
 
-def test_cancelled_start_releases_data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelled_start_releases_data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     open_started, open_single_node = asyncio.Event(), embedded.open_store.open_single_node
+    loop = asyncio.get_running_loop()
 
-    async def main() -> None:
-        loop = asyncio.get_running_loop()
+    def open_and_signal(config: Any) -> Any:
+        loop.call_soon_threadsafe(open_started.set)
+        return open_single_node(config)
 
-        def open_and_signal(config: Any) -> Any:
-            loop.call_soon_threadsafe(open_started.set)
-            return open_single_node(config)
-
-        monkeypatch.setattr(embedded.open_store, "open_single_node", open_and_signal)
-        node = EmbeddedNode(tmp_path / "data")
-        entering = asyncio.ensure_future(node.__aenter__())
-        await open_started.wait()
-        entering.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await entering
-        async with node:
-            assert (await send_request(node, PUT)).status == 201
-
-    run(main())
+    monkeypatch.setattr(embedded.open_store, "open_single_node", open_and_signal)
+    node = EmbeddedNode(tmp_path / "data")
+    entering = asyncio.ensure_future(node.__aenter__())
+    await open_started.wait()
+    entering.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await entering
+    async with node:
+        assert (await send_request(node, PUT)).status == 201
 
 
 def used_disk_bytes(path: Path) -> int:
@@ -266,33 +241,27 @@ def used_disk_bytes(path: Path) -> int:
     return sum(file.stat().st_blocks * 512 for file in path.rglob("*"))
 
 
-def test_disk_use_starts_small_and_ballast_grows_without_rejecting_appends(
+async def test_disk_use_starts_small_and_ballast_grows_without_rejecting_appends(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def main() -> None:
-        async with EmbeddedNode(tmp_path) as node:
-            assert (await send_request(node, PUT)).status == 201
-            assert used_disk_bytes(tmp_path) < 20_000_000
-            responses = await asyncio.gather(*(send_request(node, POST + "x" * size) for size in (12 * MIB, 1, 1)))
-            assert [response.status for response in responses] == [204] * 3
-            wal_bytes = sum(file.stat().st_size for file in tmp_path.glob("db/*.log"))
-            assert (tmp_path / "ballast").stat().st_size >= 8 * MIB + wal_bytes
-
-    run(main())
+    async with EmbeddedNode(tmp_path) as node:
+        assert (await send_request(node, PUT)).status == 201
+        assert used_disk_bytes(tmp_path) < 20_000_000
+        responses = await asyncio.gather(*(send_request(node, POST + "x" * size) for size in (12 * MIB, 1, 1)))
+        assert [response.status for response in responses] == [204] * 3
+        wal_bytes = sum(file.stat().st_size for file in tmp_path.glob("db/*.log"))
+        assert (tmp_path / "ballast").stat().st_size >= 8 * MIB + wal_bytes
     assert "write stall" not in caplog.text
 
 
-def test_failed_start_releases_data_dir(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with EmbeddedNode(None, grpc="127.0.0.1:0") as other:
-            node = EmbeddedNode(tmp_path / "data", grpc=other.target)
-            with pytest.raises(ConfigError, match=r"grpc: cannot listen on .*the address is in use"):
-                await node.__aenter__()
-        assert used_disk_bytes(tmp_path) < 20_000_000
-        async with node:
-            assert (await send_request(node, PUT)).status == 201
-
-    run(main())
+async def test_failed_start_releases_data_dir(tmp_path: Path) -> None:
+    async with EmbeddedNode(None, grpc="127.0.0.1:0") as other:
+        node = EmbeddedNode(tmp_path / "data", grpc=other.target)
+        with pytest.raises(ConfigError, match=r"grpc: cannot listen on .*the address is in use"):
+            await node.__aenter__()
+    assert used_disk_bytes(tmp_path) < 20_000_000
+    async with node:
+        assert (await send_request(node, PUT)).status == 201
 
 
 # --- Failures.
@@ -311,7 +280,9 @@ async def node_with_hung_fsync(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield node, lambda: driver.fail(StorageError("the disk is gone"))
 
 
-def test_store_failure_is_reported_and_ends_pending_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_store_failure_is_reported_and_ends_pending_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes: list[EmbeddedNode] = []
+
     async def run_until_failure() -> None:
         async with node_with_hung_fsync(monkeypatch) as (node, fail):
             nodes.append(node)
@@ -330,129 +301,106 @@ def test_store_failure_is_reported_and_ends_pending_requests(monkeypatch: pytest
             await tail.finish()
             assert tail.ended
 
-    async def main() -> None:
-        with pytest.raises(StorageError, match="the disk is gone"):
-            await run_until_failure()
-        (node,) = nodes
-        assert node.failure is None
-        async with node:
-            assert not node.failed.is_set()
-            assert (await send_request(node, PUT)).status == 201
-
-    nodes: list[EmbeddedNode] = []
-    run(main())
+    with pytest.raises(StorageError, match="the disk is gone"):
+        await run_until_failure()
+    (node,) = nodes
+    assert node.failure is None
+    async with node:
+        assert not node.failed.is_set()
+        assert (await send_request(node, PUT)).status == 201
 
 
-def test_failure_does_not_mask_application_exception(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failure_does_not_mask_application_exception(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run_until_failure() -> None:
         async with node_with_hung_fsync(monkeypatch) as (_, fail):
             fail()
             raise KeyError
 
-    async def main() -> None:
-        with pytest.raises(KeyError):
-            await run_until_failure()
-
-    run(main())
+    with pytest.raises(KeyError):
+        await run_until_failure()
 
 
-def test_exit_raises_if_disk_hangs() -> None:
-    async def main() -> None:
-        node = EmbeddedNode(None)
-        await node.__aenter__()
-        assert node._run is not None
-        driver = node._run._services.value.driver
-        close, driver.close = driver.close, lambda: False  # type: ignore[method-assign]
-        with pytest.raises(DiskUnresponsive):
-            await node.__aexit__(None, None, None)
-        close()
-        assert (await read(node))[0] == 503
-
-    run(main())
+async def test_exit_raises_if_disk_hangs() -> None:
+    node = EmbeddedNode(None)
+    await node.__aenter__()
+    assert node._run is not None
+    driver = node._run._services.value.driver
+    close, driver.close = driver.close, lambda: False  # type: ignore[method-assign]
+    with pytest.raises(DiskUnresponsive):
+        await node.__aexit__(None, None, None)
+    close()
+    assert (await read(node))[0] == 503
 
 
 # --- gRPC.
 
 
-def test_auth_file_enables_authentication(tmp_path: Path) -> None:
+async def test_auth_file_enables_authentication(tmp_path: Path) -> None:
     (tmp_path / "auth.toml").write_text(f'[signing]\nkeys = ["{32 * "k"}"]')
     misconfigured = EmbeddedNode(tmp_path / "data", auth_file=tmp_path / "none")
     node = EmbeddedNode(tmp_path / "data", auth_file=tmp_path / "auth.toml", grpc="127.0.0.1:0")
+    with pytest.raises(ConfigError, match="none: No such file"):
+        await misconfigured.__aenter__()
+    async with node:
+        assert (await read(node))[0] == 401
+        assert node.target is not None
+        async with Client(node.target, token=tokens.mint(32 * "k", create="s", read="s")) as client:
+            await client.stream("s").create(content_type="text/plain", body="one")
+            assert (await client.stream("s").read()).text() == "one"
 
-    async def main() -> None:
-        with pytest.raises(ConfigError, match="none: No such file"):
-            await misconfigured.__aenter__()
+
+async def test_in_process_client_needs_no_listener_and_survives_restart(tmp_path: Path) -> None:
+    node, sockets = EmbeddedNode(tmp_path), listening_sockets()
+    async with node.client() as client:
+        stream = client.stream("s", content_type="application/json")
+        messages = stream.consume().iter_json()
         async with node:
-            assert (await read(node))[0] == 401
-            assert node.target is not None
-            async with Client(node.target, token=tokens.mint(32 * "k", create="s", read="s")) as client:
-                await client.stream("s").create(content_type="text/plain", body="one")
-                assert (await client.stream("s").read()).text() == "one"
-
-    run(main())
-
-
-def test_in_process_client_needs_no_listener_and_survives_restart(tmp_path: Path) -> None:
-    async def main() -> None:
-        node, sockets = EmbeddedNode(tmp_path), listening_sockets()
-        async with node.client() as client:
-            stream = client.stream("s", content_type="application/json")
-            messages = stream.consume().iter_json()
-            async with node:
-                await stream.create(body=1)
-                assert await anext(messages) == 1
-                waiting = asyncio.ensure_future(anext(messages))
-                assert (await (await stream.fork("fork")).read_all()).json() == [1]
-                assert listening_sockets() == sockets
-            with pytest.raises(UnavailableError):
-                await stream.append(0, timeout_s=0.01)
-            async with node, stream.producer() as producer:
-                await producer.append(2)
-                assert await waiting == 2
-
-    run(main())
+            await stream.create(body=1)
+            assert await anext(messages) == 1
+            waiting = asyncio.ensure_future(anext(messages))
+            assert (await (await stream.fork("fork")).read_all()).json() == [1]
+            assert listening_sockets() == sockets
+        with pytest.raises(UnavailableError):
+            await stream.append(0, timeout_s=0.01)
+        async with node, stream.producer() as producer:
+            await producer.append(2)
+            assert await waiting == 2
 
 
-def test_in_process_blocking_client_works_in_another_thread() -> None:
+async def test_in_process_blocking_client_works_in_another_thread() -> None:
     def write_and_read(node: EmbeddedNode) -> str:
         with node.sync_client() as client:
             client.stream("s").create(content_type="text/plain", body="one")
             return client.stream("s").read_all().text()
 
-    async def main() -> None:
-        async with EmbeddedNode(None) as node:
-            assert await asyncio.to_thread(write_and_read, node) == "one"
-
-    run(main())
+    async with EmbeddedNode(None) as node:
+        assert await asyncio.to_thread(write_and_read, node) == "one"
 
 
-def test_optional_grpc_listener_serves_sdk_health_and_admin() -> None:
-    async def main() -> None:
-        node = EmbeddedNode(None, grpc="127.0.0.1:0")
-        assert node.target is None
-        async with node:
-            assert node.target is not None
-            assert len(listening_sockets()) == 1
-            async with Client(node.target) as client:
-                await client.stream("s").create(content_type="text/plain", body="one")
-                assert (await client.stream("s").read()).text() == "one"
-            assert await read(node) == (200, b"one")
-            async with grpc.aio.insecure_channel(node.target) as channel:
-                health, admin = HealthStub(channel), AdminStub(channel)
-                watch: Any = health.Watch(HealthCheckRequest())
-                assert (await watch.read()).status == HealthCheckResponse.SERVING
-                assert (await admin.Status(StatusRequest())).members[0].member.node == "n1"
-                rejected = await admin.ChangeMembership(MemberChangeRequest(remove="n1"))
-                assert (rejected.result, rejected.message) == (
-                    MemberChangeResponse.REJECTED,
-                    "an embedded node cannot have peers",
-                )
-                assert node._run is not None
-                health_task = node._run._grpc._health_task
-                assert health_task is not None
-                health_task.cancel()  # Draining must update the status immediately, without the periodic check.
-                node.drain()
-                assert (await watch.read()).status == HealthCheckResponse.NOT_SERVING
-        assert node.target is None
-
-    run(main())
+async def test_optional_grpc_listener_serves_sdk_health_and_admin() -> None:
+    node = EmbeddedNode(None, grpc="127.0.0.1:0")
+    assert node.target is None
+    async with node:
+        assert node.target is not None
+        assert len(listening_sockets()) == 1
+        async with Client(node.target) as client:
+            await client.stream("s").create(content_type="text/plain", body="one")
+            assert (await client.stream("s").read()).text() == "one"
+        assert await read(node) == (200, b"one")
+        async with grpc.aio.insecure_channel(node.target) as channel:
+            health, admin = HealthStub(channel), AdminStub(channel)
+            watch: Any = health.Watch(HealthCheckRequest())
+            assert (await watch.read()).status == HealthCheckResponse.SERVING
+            assert (await admin.Status(StatusRequest())).members[0].member.node == "n1"
+            rejected = await admin.ChangeMembership(MemberChangeRequest(remove="n1"))
+            assert (rejected.result, rejected.message) == (
+                MemberChangeResponse.REJECTED,
+                "an embedded node cannot have peers",
+            )
+            assert node._run is not None
+            health_task = node._run._grpc._health_task
+            assert health_task is not None
+            health_task.cancel()  # Draining must update the status immediately, without the periodic check.
+            node.drain()
+            assert (await watch.read()).status == HealthCheckResponse.NOT_SERVING
+    assert node.target is None

@@ -15,9 +15,8 @@ from fastapi import FastAPI, Request
 
 from durable_streams_cluster import EmbeddedNode
 from tests.cluster.http_server.harness import wait_until
-from tests.cluster.transport.harness import run
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)]
 
 TEXT = {"content-type": "text/plain"}
 App = Callable[..., Any]
@@ -120,101 +119,85 @@ MOUNT_CASES = {
 @SERVERS
 @pytest.mark.parametrize("case", MOUNT_CASES)
 @pytest.mark.parametrize("rewritten", [False, True], ids=["raw_path", "no raw_path"])
-def test_stream_urls_use_public_mount_path(serve: Any, case: str, rewritten: bool) -> None:
+@pytest.mark.loop("asyncio", timeout_s=40, tasks_end_within_s=20)
+async def test_stream_urls_use_public_mount_path(serve: Any, case: str, rewritten: bool) -> None:
     proxied, root_path, request_prefix, public_prefix = MOUNT_CASES[case]
-
-    async def main() -> None:
-        host = HostApp(proxied=proxied, rewritten=rewritten)
-        async with serve(host.app, root_path) as base, client(base) as http:
-            stream = f"{base}{request_prefix}/v1/stream/a%2Fb%20%C3%A9%25"
-            created = await http.put(stream, headers=TEXT, content=b"one")
-            assert created.status_code == 201
-            location = created.headers["location"]
-            path = "a/b%20%C3%A9%25" if rewritten else "a%2Fb%20%C3%A9%25"
-            assert location == f"{base}{public_prefix}/v1/stream/{path}"
-            assert (await http.get(location.replace(public_prefix, request_prefix, 1))).content == b"one"
-            assert (await http.get(f"{base}{request_prefix}/v1/stream/a/b%20%c3%a9%25")).content == b"one"
-            fork = {"stream-forked-from": f"{public_prefix}/v1/stream/a%2Fb%20%C3%A9%25"}
-            created = await http.put(f"{base}{request_prefix}/v1/stream/fork", headers=fork)
-            assert (created.status_code, created.headers["location"]) == (201, f"{base}{public_prefix}/v1/stream/fork")
-            assert (await http.get(f"{base}{request_prefix}/v1/stream/fork")).content == b"one"
-            listed = (await http.get(f"{base}{request_prefix}/v1/stream/")).json()["streams"]
-            assert [entry["path"] for entry in listed] == ["a/b \u00e9%", "fork"]
-            assert f"{public_prefix}/v1/stream/hello" in (await http.get(f"{base}{request_prefix}/")).text
-            assert (await http.get(f"{base}{request_prefix}/v2/stream/fork")).status_code == 404
-
-    run(main(), asyncio.new_event_loop)
+    host = HostApp(proxied=proxied, rewritten=rewritten)
+    async with serve(host.app, root_path) as base, client(base) as http:
+        stream = f"{base}{request_prefix}/v1/stream/a%2Fb%20%C3%A9%25"
+        created = await http.put(stream, headers=TEXT, content=b"one")
+        assert created.status_code == 201
+        location = created.headers["location"]
+        path = "a/b%20%C3%A9%25" if rewritten else "a%2Fb%20%C3%A9%25"
+        assert location == f"{base}{public_prefix}/v1/stream/{path}"
+        assert (await http.get(location.replace(public_prefix, request_prefix, 1))).content == b"one"
+        assert (await http.get(f"{base}{request_prefix}/v1/stream/a/b%20%c3%a9%25")).content == b"one"
+        fork = {"stream-forked-from": f"{public_prefix}/v1/stream/a%2Fb%20%C3%A9%25"}
+        created = await http.put(f"{base}{request_prefix}/v1/stream/fork", headers=fork)
+        assert (created.status_code, created.headers["location"]) == (201, f"{base}{public_prefix}/v1/stream/fork")
+        assert (await http.get(f"{base}{request_prefix}/v1/stream/fork")).content == b"one"
+        listed = (await http.get(f"{base}{request_prefix}/v1/stream/")).json()["streams"]
+        assert [entry["path"] for entry in listed] == ["a/b \u00e9%", "fork"]
+        assert f"{public_prefix}/v1/stream/hello" in (await http.get(f"{base}{request_prefix}/")).text
+        assert (await http.get(f"{base}{request_prefix}/v2/stream/fork")).status_code == 404
 
 
-def test_public_url_overrides_request_url() -> None:
-    async def main() -> None:
-        host = HostApp(public_url="https://example.com/pub")
-        async with serve_with_uvicorn(host.app) as base, client(f"{base}/streams/v1/stream") as http:
-            created = await http.put("/s", headers=TEXT)
-            assert created.headers["location"] == "https://example.com/pub/v1/stream/s"
-            assert (await http.put("/f", headers={"stream-forked-from": "/pub/v1/stream/s"})).status_code == 201
-
-    run(main())
+async def test_public_url_overrides_request_url() -> None:
+    host = HostApp(public_url="https://example.com/pub")
+    async with serve_with_uvicorn(host.app) as base, client(f"{base}/streams/v1/stream") as http:
+        created = await http.put("/s", headers=TEXT)
+        assert created.headers["location"] == "https://example.com/pub/v1/stream/s"
+        assert (await http.put("/f", headers={"stream-forked-from": "/pub/v1/stream/s"})).status_code == 201
 
 
 # --- Live reads.
 
 
 @SERVERS
-def test_live_reads_receive_appends_and_end_on_disconnect(serve: Any) -> None:
-    async def main() -> None:
-        host = HostApp()
-        async with serve(host.app) as base, client(f"{base}/streams/v1/stream") as http:
-            assert (await http.put("/s", headers=TEXT, content=b"one")).status_code == 201
-            async with http.stream("GET", "/s", params={"offset": "-1", "live": "sse"}) as tail:
-                lines = tail.aiter_lines()
-                assert [await anext(lines) for _ in range(2)] == ["event: data", "data:one"]
-                poll = asyncio.create_task(http.get("/s", params={"offset": "now", "live": "long-poll"}))
-                await wait_until(lambda: host.live_readers["long-poll"] == 1)
-                assert (await http.post("/s", headers=TEXT, content=b"two")).status_code == 204
-                assert (await poll).content == b"two"
-                async for line in lines:
-                    if line == "data:two":
-                        break
-            await wait_until(lambda: host.live_readers["sse"] == 0)
+async def test_live_reads_receive_appends_and_end_on_disconnect(serve: Any) -> None:
+    host = HostApp()
+    async with serve(host.app) as base, client(f"{base}/streams/v1/stream") as http:
+        assert (await http.put("/s", headers=TEXT, content=b"one")).status_code == 201
+        async with http.stream("GET", "/s", params={"offset": "-1", "live": "sse"}) as tail:
+            lines = tail.aiter_lines()
+            assert [await anext(lines) for _ in range(2)] == ["event: data", "data:one"]
             poll = asyncio.create_task(http.get("/s", params={"offset": "now", "live": "long-poll"}))
             await wait_until(lambda: host.live_readers["long-poll"] == 1)
-            poll.cancel()
-            await wait_until(lambda: host.live_readers["long-poll"] == 0)
-
-    run(main())
+            assert (await http.post("/s", headers=TEXT, content=b"two")).status_code == 204
+            assert (await poll).content == b"two"
+            async for line in lines:
+                if line == "data:two":
+                    break
+        await wait_until(lambda: host.live_readers["sse"] == 0)
+        poll = asyncio.create_task(http.get("/s", params={"offset": "now", "live": "long-poll"}))
+        await wait_until(lambda: host.live_readers["long-poll"] == 1)
+        poll.cancel()
+        await wait_until(lambda: host.live_readers["long-poll"] == 0)
 
 
 @SERVERS
-def test_drain_ends_live_reads_with_control_event(serve: Any) -> None:
+async def test_drain_ends_live_reads_with_control_event(serve: Any) -> None:
     """ASGI servers wait for open responses first and exit the node's context only afterwards."""
+    host = HostApp()
+    async with client("") as http, serve(host.app) as base:
+        stream = f"{base}/streams/v1/stream/s"
+        await http.put(stream, headers=TEXT, content=b"one")
+        tail = asyncio.create_task(http.get(stream, params={"offset": "-1", "live": "sse"}))
+        await wait_until(lambda: host.live_readers["sse"] == 1)
+        host.node.drain()
+    text = (await tail).text
+    assert "data:one" in text
+    assert text.rstrip().splitlines()[-2].startswith('data:{"streamNextOffset"')
 
-    async def main() -> None:
-        host = HostApp()
-        async with client("") as http, serve(host.app) as base:
+
+async def test_node_stops_if_server_aborts_live_reads() -> None:
+    host = HostApp()
+    async with client("") as http:
+        async with serve_with_uvicorn(host.app, timeout_graceful_shutdown=0) as base:
             stream = f"{base}/streams/v1/stream/s"
             await http.put(stream, headers=TEXT, content=b"one")
             tail = asyncio.create_task(http.get(stream, params={"offset": "-1", "live": "sse"}))
             await wait_until(lambda: host.live_readers["sse"] == 1)
-            host.node.drain()
-        text = (await tail).text
-        assert "data:one" in text
-        assert text.rstrip().splitlines()[-2].startswith('data:{"streamNextOffset"')
-
-    run(main())
-
-
-def test_node_stops_if_server_aborts_live_reads() -> None:
-    async def main() -> None:
-        host = HostApp()
-        async with client("") as http:
-            async with serve_with_uvicorn(host.app, timeout_graceful_shutdown=0) as base:
-                stream = f"{base}/streams/v1/stream/s"
-                await http.put(stream, headers=TEXT, content=b"one")
-                tail = asyncio.create_task(http.get(stream, params={"offset": "-1", "live": "sse"}))
-                await wait_until(lambda: host.live_readers["sse"] == 1)
-            with contextlib.suppress(httpx.RemoteProtocolError):
-                await tail
-        assert host.node._run is None
-
-    run(main())
+        with contextlib.suppress(httpx.RemoteProtocolError):
+            await tail
+    assert host.node._run is None

@@ -23,7 +23,6 @@ from durable_streams_cluster.server.node import open_node
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
-from tests.cluster.auth.factories import async_test
 from tests.cluster.http_server.harness import wait_until
 from tests.cluster.server.access_harness import GATEWAY_TOKEN, ISSUER_SECRET, TIMEOUT_S, auth_file
 from tests.support.server_process import LOOPBACK, free_ports
@@ -69,7 +68,6 @@ async def running_gateway(
 
 
 @pytest.mark.parametrize("shard_count", [1, 2])
-@async_test
 async def test_backs_up_every_shard(tmp_path: Path, shard_count: int) -> None:
     repository = FileRepository(tmp_path / "repository")
     async with running_gateway(tmp_path, shard_count) as (gateway, topology):
@@ -82,7 +80,6 @@ async def test_backs_up_every_shard(tmp_path: Path, shard_count: int) -> None:
     assert not verify_backups([backup], repository, lambda *_: None)
 
 
-@async_test
 async def test_gateway_without_authentication_does_not_lend_its_token(tmp_path: Path) -> None:
     async with running_gateway(tmp_path, 1, is_gateway_secured=False) as (gateway, _):
         with pytest.raises(AdminError, match="pass an admin token"):
@@ -90,7 +87,6 @@ async def test_gateway_without_authentication_does_not_lend_its_token(tmp_path: 
                 pass
 
 
-@async_test
 async def test_skips_member_that_is_down_or_of_another_shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_gateway(tmp_path, 2) as (gateway, topology):
         addresses = [f"{LOOPBACK}:{free_ports(1)[0]}", *topology.replicas(0), *topology.replicas(1)]

@@ -22,7 +22,8 @@ from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentit
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.server.test_open_store import N1, N2, THREE, members
-from tests.cluster.transport.harness import run
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 NO_SECURITY = Security(None, None, clock=SystemClock(), supervisor=Supervisor(Metrics()))
 """Security with authentication and TLS disabled."""
@@ -77,7 +78,8 @@ def test_marks_stale_single_node_directory_once_it_has_peers(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("has_peers", "step"), [(False, "put back a copy"), (True, "restart this node")], ids=["single node", "member"]
 )
-def test_runtime_corruption_reports_one_matching_next_step(
+@pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
+async def test_runtime_corruption_reports_one_matching_next_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, step: str, *, has_peers: bool
 ) -> None:
     start = Node.start
@@ -91,7 +93,7 @@ def test_runtime_corruption_reports_one_matching_next_step(
     monkeypatch.setattr(Node, "has_peers", has_peers)
     config = config_for(tmp_path, **dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0"))
     with pytest.raises(CorruptData, match=rf"^9\.sst is damaged\. Next step: {step}") as raised:
-        run(run_node(config, asyncio.Event(), lambda _: None))
+        await run_node(config, asyncio.Event(), lambda _: None)
     assert str(raised.value).count("Next step: ") == 1
     logged = " ".join(f"{record.message} {vars(record).get('fields')}" for record in caplog.records)
     assert "9.sst is damaged" in logged
@@ -103,32 +105,29 @@ def test_runtime_corruption_reports_one_matching_next_step(
 # --- gRPC health.
 
 
-def test_grpc_health_follows_readiness_and_fails_on_drain() -> None:
-    async def main() -> None:
-        listeners = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
-        config = Config.load({"in-memory": "true", **listeners}, {}, None)
-        node = await open_node(config, NO_SECURITY, Metrics())
-        node._grpc._sleep = lambda _: asyncio.Event().wait()  # Disable the periodic health check.
-        ready: asyncio.Future[Addresses] = asyncio.get_running_loop().create_future()
-        await node.start(ready.set_result)
-        async with grpc.aio.insecure_channel(str((await ready).grpc)) as channel:
-            stub: Any = HealthStub(channel)
-            assert (await stub.Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
-            node._readiness.checks["disk"] = lambda: (False, "almost full")
-            assert (await stub.Check(HealthCheckRequest())).status == HealthCheckResponse.NOT_SERVING
-            del node._readiness.checks["disk"]
-            watch = stub.Watch(HealthCheckRequest())
-            assert (await watch.read()).status == HealthCheckResponse.SERVING
-            assert node._services.value is not None
-            drain, statuses = node._services.value.drain, []
+async def test_grpc_health_follows_readiness_and_fails_on_drain() -> None:
+    listeners = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
+    config = Config.load({"in-memory": "true", **listeners}, {}, None)
+    node = await open_node(config, NO_SECURITY, Metrics())
+    node._grpc._sleep = lambda _: asyncio.Event().wait()  # Disable the periodic health check.
+    ready: asyncio.Future[Addresses] = asyncio.get_running_loop().create_future()
+    await node.start(ready.set_result)
+    async with grpc.aio.insecure_channel(str((await ready).grpc)) as channel:
+        stub: Any = HealthStub(channel)
+        assert (await stub.Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
+        node._readiness.checks["disk"] = lambda: (False, "almost full")
+        assert (await stub.Check(HealthCheckRequest())).status == HealthCheckResponse.NOT_SERVING
+        del node._readiness.checks["disk"]
+        watch = stub.Watch(HealthCheckRequest())
+        assert (await watch.read()).status == HealthCheckResponse.SERVING
+        assert node._services.value is not None
+        drain, statuses = node._services.value.drain, []
 
-            async def draining() -> None:
-                statuses.append((await watch.read()).status)
-                await drain()
+        async def draining() -> None:
+            statuses.append((await watch.read()).status)
+            await drain()
 
-            node._services.value.drain = draining  # type: ignore[method-assign]
-            await node.stop()
-            assert statuses == [HealthCheckResponse.NOT_SERVING]
-            assert await watch.read() is grpc.aio.EOF
-
-    run(main())
+        node._services.value.drain = draining  # type: ignore[method-assign]
+        await node.stop()
+        assert statuses == [HealthCheckResponse.NOT_SERVING]
+        assert await watch.read() is grpc.aio.EOF

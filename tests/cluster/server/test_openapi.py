@@ -19,7 +19,6 @@ from starlette.routing import Mount
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import requests
 from durable_streams_cluster.server.embedded import EmbeddedNode
-from tests.cluster.auth.factories import async_test
 from tests.cluster.server.access_harness import running_deployment
 from tests.support.server_process import ROOT
 
@@ -164,7 +163,6 @@ def test_operations_with_scopes_require_credentials(document: Json) -> None:
     ("settings", "url"),
     [({}, "https://app.test/my%20streams"), ({"public_url": "https://cdn.test/s"}, "https://cdn.test/s")],
 )
-@async_test
 async def test_mount_describes_its_url_and_only_what_it_serves(settings: dict[str, str], url: str) -> None:
     node = EmbeddedNode(None, **settings)
     transport = httpx.ASGITransport(Starlette(routes=[Mount("/my streams", node.asgi)]))
@@ -182,7 +180,6 @@ async def test_mount_describes_its_url_and_only_what_it_serves(settings: dict[st
     assert document["paths"]["/v1/stream/{path}"]["get"]["security"] == []
 
 
-@async_test
 async def test_description_is_revalidated_and_yields_to_slow_readers(tmp_path: Path) -> None:
     async with running_deployment(tmp_path) as deployment:
         http, url = deployment.http, f"{deployment.urls['node']}/openapi.json"

@@ -10,11 +10,10 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
-from tests.cluster.auth.factories import POLICY, async_test
+from tests.cluster.auth.factories import POLICY
 from tests.support.certificates import CertificateAuthority
 
 
-@async_test
 async def test_reloads_files_every_second_despite_errors(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = CertificateAuthority(tmp_path)
     (tmp_path / "auth.toml").write_text("[anonymous]\nallow = []")

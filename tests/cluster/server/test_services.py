@@ -33,7 +33,7 @@ from durable_streams_cluster.transport.send_queue import Lane
 from tests.cluster.grpc_api.harness import unjoined_handlers
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, FakeFollowers
 from tests.support.http_stack import http_server
-from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv, simulate
+from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv
 
 N1 = NodeId("n1")
 N2 = NodeId("n2")
@@ -131,86 +131,71 @@ async def start_as_follower(services: NodeServices, http: HttpServer) -> tuple[a
     ],
     ids=["minority", "majority"],
 )
-def test_suggests_quorum_loss_only_if_majority_is_unreachable(connected: list[NodeId], advice: str) -> None:
-    async def main() -> None:
-        config, readiness = Config.load({}, {}, None), Readiness({})
-        services = build(
-            config, MemoryKv(), SilentTransport(), SystemClock(), Mock(), connected=connected, readiness=readiness
-        )
-        assert f"no leader (a majority of n1, n2, n3 {advice}" in readiness.checks["leader"]()[1]
-        assert services.driver.close()
-
-    asyncio.run(main())
+async def test_suggests_quorum_loss_only_if_majority_is_unreachable(connected: list[NodeId], advice: str) -> None:
+    config, readiness = Config.load({}, {}, None), Readiness({})
+    services = build(
+        config, MemoryKv(), SilentTransport(), SystemClock(), Mock(), connected=connected, readiness=readiness
+    )
+    assert f"no leader (a majority of n1, n2, n3 {advice}" in readiness.checks["leader"]()[1]
+    assert services.driver.close()
 
 
-def test_requests_time_out_before_first_leader() -> None:
+async def test_requests_time_out_before_first_leader() -> None:
     """Regression: a member that started while its peers were down never timed out any request."""
+    services, http = one_of_three(NullTransport(), proposal_timeout_s=0.1)
+    starting, stream = await start_listening(services, http)
+    async with httpx.AsyncClient(timeout=20) as client:
+        for response in await asyncio.gather(
+            client.get(stream),
+            client.get(stream, params={"offset": "now", "live": "sse"}),
+            client.put(stream, headers=TEXT),
+        ):
+            assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+            assert "timed out waiting for the leader" in response.json()["error"]["message"]
+    assert not starting.done(), "startup must wait for a leader"
+    starting.cancel()
+    await services.drain()
+    assert services.driver.close()
 
-    async def main() -> None:
-        services, http = one_of_three(NullTransport(), proposal_timeout_s=0.1)
-        starting, stream = await start_listening(services, http)
-        async with httpx.AsyncClient(timeout=20) as client:
-            for response in await asyncio.gather(
-                client.get(stream),
-                client.get(stream, params={"offset": "now", "live": "sse"}),
-                client.put(stream, headers=TEXT),
-            ):
-                assert (response.status_code, response.headers["retry-after"]) == (503, "1")
-                assert "timed out waiting for the leader" in response.json()["error"]["message"]
-        assert not starting.done(), "startup must wait for a leader"
+
+async def test_removed_node_reports_unknown_outcome_for_forwarded_write() -> None:
+    """The client must get ``outcome_unknown``, not a closed connection or a claim that nothing was stored."""
+    transport = SilentTransport()
+    services, http = one_of_three(transport, proposal_timeout_s=600)
+    driver = services.driver
+    starting, stream = await start_as_follower(services, http)
+    async with httpx.AsyncClient(timeout=60) as client:
+        writing = asyncio.create_task(client.put(stream, headers=TEXT))
+        await transport.forwarded.wait()
+        driver.mark_removed("n3")
+        assert (await client.get(stream)).status_code == 503
+        assert not writing.done()
         starting.cancel()
         await services.drain()
-        assert services.driver.close()
-
-    asyncio.run(main())
-
-
-def test_removed_node_reports_unknown_outcome_for_forwarded_write() -> None:
-    """The client must get ``outcome_unknown``, not a closed connection or a claim that nothing was stored."""
-
-    async def main() -> None:
-        transport = SilentTransport()
-        services, http = one_of_three(transport, proposal_timeout_s=600)
-        driver = services.driver
-        starting, stream = await start_as_follower(services, http)
-        async with httpx.AsyncClient(timeout=60) as client:
-            writing = asyncio.create_task(client.put(stream, headers=TEXT))
-            await transport.forwarded.wait()
-            driver.mark_removed("n3")
-            assert (await client.get(stream)).status_code == 503
-            assert not writing.done()
-            starting.cancel()
-            await services.drain()
-            response = await writing
-            assert (response.status_code, response.json()["error"]["code"]) == (504, "outcome_unknown")
-        assert driver.close()
-
-    asyncio.run(main())
+        response = await writing
+        assert (response.status_code, response.json()["error"]["code"]) == (504, "outcome_unknown")
+    assert driver.close()
 
 
-def test_requests_without_quorum_get_error_before_drain_deadline() -> None:
+async def test_requests_without_quorum_get_error_before_drain_deadline() -> None:
     """A closed connection would make clients resend writes that may already be stored."""
-
-    async def main() -> None:
-        transport = SilentTransport()
-        services, http = one_of_three(transport, proposal_timeout_s=600, drain_timeout_s=3)
-        driver = services.driver
-        starting, stream = await start_as_follower(services, http)
-        async with httpx.AsyncClient(timeout=60) as client:
-            writing = asyncio.create_task(client.post(stream, headers=TEXT, content=b"x"))
-            await transport.forwarded.wait()
-            reading = asyncio.create_task(client.get(stream))
-            # Wait for the write, the read, and the read barrier of the startup.
-            while driver.replica.pending < 3:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            starting.cancel()
-            await services.drain()
-            response = await writing
-            assert (response.status_code, response.json()["error"]["code"]) == (409, "outcome_unknown")
-            assert (await reading).status_code == 503
-        assert driver.close()
-
-    asyncio.run(main())
+    transport = SilentTransport()
+    services, http = one_of_three(transport, proposal_timeout_s=600, drain_timeout_s=3)
+    driver = services.driver
+    starting, stream = await start_as_follower(services, http)
+    async with httpx.AsyncClient(timeout=60) as client:
+        writing = asyncio.create_task(client.post(stream, headers=TEXT, content=b"x"))
+        await transport.forwarded.wait()
+        reading = asyncio.create_task(client.get(stream))
+        # Wait for the write, the read, and the read barrier of the startup.
+        while driver.replica.pending < 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        starting.cancel()
+        await services.drain()
+        response = await writing
+        assert (response.status_code, response.json()["error"]["code"]) == (409, "outcome_unknown")
+        assert (await reading).status_code == 503
+    assert driver.close()
 
 
 @asynccontextmanager
@@ -236,48 +221,39 @@ async def simulated_services(kv: StallingKv) -> AsyncIterator[NodeServices]:
         services.driver.close()
 
 
-def test_rechecks_disk_that_was_full_at_startup() -> None:
+@pytest.mark.loop("virtual")
+async def test_rechecks_disk_that_was_full_at_startup() -> None:
     """A node with a full disk cannot catch up, so disk checks must not wait for startup to finish."""
-
-    async def main() -> None:
-        kv = StallingKv()
-        kv.space = SpaceReport(10 * MIB, 1000 * MIB, 100 * MIB, 0, 1000 * MIB)
-        async with simulated_services(kv) as services:
-            await asyncio.sleep(2)
-            assert services.driver.replica.core.disk_pressure is DiskPressure.FULL
-            kv.space = SpaceReport(500 * MIB, 1000 * MIB, 100 * MIB, 0, 1000 * MIB)
-            await asyncio.sleep(2)
-            assert services.driver.replica.core.disk_pressure is DiskPressure.NORMAL
-
-    simulate(main)
+    kv = StallingKv()
+    kv.space = SpaceReport(10 * MIB, 1000 * MIB, 100 * MIB, 0, 1000 * MIB)
+    async with simulated_services(kv) as services:
+        await asyncio.sleep(2)
+        assert services.driver.replica.core.disk_pressure is DiskPressure.FULL
+        kv.space = SpaceReport(500 * MIB, 1000 * MIB, 100 * MIB, 0, 1000 * MIB)
+        await asyncio.sleep(2)
+        assert services.driver.replica.core.disk_pressure is DiskPressure.NORMAL
 
 
-def test_closes_port_before_ending_live_reads() -> None:
+@pytest.mark.loop("virtual")
+async def test_closes_port_before_ending_live_reads() -> None:
     """Regression: live readers reconnected at once, and a connection made while the listener closed was reset."""
-
-    async def main() -> None:
-        async with simulated_services(StallingKv()) as services:
-            events: list[str] = []
-            frontend = services.frontend
-            frontend.drain.side_effect = lambda _: events.append("closed")
-            services.app.drain = lambda: events.append("ended")  # type: ignore[method-assign]
-            await services.drain()
-            assert events[:2] == ["closed", "ended"]
-
-    simulate(main)
+    async with simulated_services(StallingKv()) as services:
+        events: list[str] = []
+        frontend = services.frontend
+        frontend.drain.side_effect = lambda _: events.append("closed")
+        services.app.drain = lambda: events.append("ended")  # type: ignore[method-assign]
+        await services.drain()
+        assert events[:2] == ["closed", "ended"]
 
 
-def test_drain_is_bounded_by_one_timeout() -> None:
+@pytest.mark.loop("virtual")
+async def test_drain_is_bounded_by_one_timeout() -> None:
     """Hung requests and hung proposals share one drain timeout; they do not each get their own."""
-
-    async def main() -> None:
-        async with simulated_services(StallingKv()) as services:
-            frontend = services.frontend
-            frontend.drain.side_effect = asyncio.sleep  # Use up the whole timeout.
-            services.driver._ready_loop._is_idle = lambda: False  # type: ignore[method-assign]
-            started_s = asyncio.get_running_loop().time()
-            await services.drain()
-            assert asyncio.get_running_loop().time() - started_s == pytest.approx(10.0 + MIN_DRAIN_STEP_S)
-            frontend.drain.assert_awaited_once_with(pytest.approx(10.0))
-
-    simulate(main)
+    async with simulated_services(StallingKv()) as services:
+        frontend = services.frontend
+        frontend.drain.side_effect = asyncio.sleep  # Use up the whole timeout.
+        services.driver._ready_loop._is_idle = lambda: False  # type: ignore[method-assign]
+        started_s = asyncio.get_running_loop().time()
+        await services.drain()
+        assert asyncio.get_running_loop().time() - started_s == pytest.approx(10.0 + MIN_DRAIN_STEP_S)
+        frontend.drain.assert_awaited_once_with(pytest.approx(10.0))

@@ -11,7 +11,9 @@ from durable_streams_cluster.replica.messages import PeerMessage, ReadIndexReque
 from durable_streams_cluster.service.background import LAG_CHECK_S, BackgroundTasks
 from tests.support import fake_followers
 from tests.support.fake_followers import FIRST_PEER, LOCAL_NODE, SECOND_PEER, FakeFollowers, new_member
-from tests.support.virtual_time_node import simulate, start_driver
+from tests.support.virtual_time_node import start_driver
+
+pytestmark = pytest.mark.loop("virtual")
 
 TERM = Term(1)
 
@@ -33,29 +35,25 @@ class FakeLeader(FakeFollowers):
             await asyncio.sleep(0.1)
 
 
-def test_lagging_follower_ends_live_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lagging_follower_ends_live_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fake_followers, "FakeFollowers", FakeLeader)
-
-    async def main() -> None:
-        driver, leader = new_member(Membership.of(LOCAL_NODE, FIRST_PEER, SECOND_PEER))
-        assert isinstance(leader, FakeLeader)
-        streams = await start_driver(driver)
-        ended = list[bool]()
-        background = BackgroundTasks(
-            driver.group,
-            streams,
-            end_live_reads=lambda: ended.append(True),
-            tasks={},
-            leader_tasks={},
-        )
-        running = [asyncio.ensure_future(task) for task in (background.run(), leader.send_heartbeats())]
-        await asyncio.sleep(10 * LAG_CHECK_S)
-        assert not ended
-        leader.last = Index(1)
-        await asyncio.sleep(2 * LAG_CHECK_S + 0.1)
-        assert ended
-        for task in running:
-            task.cancel()
-        driver.close()
-
-    simulate(main)
+    driver, leader = new_member(Membership.of(LOCAL_NODE, FIRST_PEER, SECOND_PEER))
+    assert isinstance(leader, FakeLeader)
+    streams = await start_driver(driver)
+    ended = list[bool]()
+    background = BackgroundTasks(
+        driver.group,
+        streams,
+        end_live_reads=lambda: ended.append(True),
+        tasks={},
+        leader_tasks={},
+    )
+    running = [asyncio.ensure_future(task) for task in (background.run(), leader.send_heartbeats())]
+    await asyncio.sleep(10 * LAG_CHECK_S)
+    assert not ended
+    leader.last = Index(1)
+    await asyncio.sleep(2 * LAG_CHECK_S + 0.1)
+    assert ended
+    for task in running:
+        task.cancel()
+    driver.close()

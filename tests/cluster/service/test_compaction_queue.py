@@ -2,58 +2,56 @@
 
 import asyncio
 
+import pytest
+
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.service.compaction_queue import MIN_BACKOFF_S, CompactionQueue
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
-from tests.support.virtual_time_node import append, create, settle, simulate, start_node
+from tests.support.virtual_time_node import append, create, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 
-def test_large_stream_does_not_delay_small_one() -> None:
-    async def main() -> None:
-        world, started = await start_node(), list[str]()
+async def test_large_stream_does_not_delay_small_one() -> None:
+    world, started = await start_node(), list[str]()
 
-        async def compact(path: str, _ref: StreamRef, _meta: StreamMeta) -> None:
-            started.append(path)
-            await asyncio.sleep(60)
+    async def compact(path: str, _ref: StreamRef, _meta: StreamMeta) -> None:
+        started.append(path)
+        await asyncio.sleep(60)
 
-        queue = CompactionQueue("test", world.driver.group, compact)
-        running = asyncio.ensure_future(queue.run())
-        for path, size in (("large", MIB), ("small", 1)):
-            await world.streams.create(create(path))
-            await world.streams.append(append(path, bytes(size)))
-            queue.add(path)
-            await settle()
-        assert started == ["large", "small"]
-        queue.add("large")
+    queue = CompactionQueue("test", world.driver.group, compact)
+    running = asyncio.ensure_future(queue.run())
+    for path, size in (("large", MIB), ("small", 1)):
+        await world.streams.create(create(path))
+        await world.streams.append(append(path, bytes(size)))
+        queue.add(path)
         await settle()
-        assert started == ["large", "small"], "a stream is never compacted twice at once"
-        await asyncio.sleep(61)
-        assert started == ["large", "small", "large"]
-        running.cancel()
+    assert started == ["large", "small"]
+    queue.add("large")
+    await settle()
+    assert started == ["large", "small"], "a stream is never compacted twice at once"
+    await asyncio.sleep(61)
+    assert started == ["large", "small", "large"]
+    running.cancel()
 
-    simulate(main)
 
+async def test_failing_stream_backs_off_while_others_continue() -> None:
+    world, compacted = await start_node(), list[str]()
 
-def test_failing_stream_backs_off_while_others_continue() -> None:
-    async def main() -> None:
-        world, compacted = await start_node(), list[str]()
+    async def compact(path: str, _ref: StreamRef, _meta: StreamMeta) -> None:
+        if path == "bad":
+            raise ValueError("invalid content")
+        compacted.append(path)
 
-        async def compact(path: str, _ref: StreamRef, _meta: StreamMeta) -> None:
-            if path == "bad":
-                raise ValueError("invalid content")
-            compacted.append(path)
-
-        queue = CompactionQueue("test", world.driver.group, compact)
-        running = asyncio.ensure_future(queue.run())
-        for path in ("bad", "good"):
-            await world.streams.create(create(path))
-        for _ in range(8):
-            queue.add("bad")
-            queue.add("good")
-            await asyncio.sleep(MIN_BACKOFF_S * 0.99)
-        assert compacted == ["good"] * 8
-        assert world.metrics.background_task_errors == {("test", "failed"): 4}, "after 0, 1, 3 and 7 delays"
-        assert not world.fatal
-        running.cancel()
-
-    simulate(main)
+    queue = CompactionQueue("test", world.driver.group, compact)
+    running = asyncio.ensure_future(queue.run())
+    for path in ("bad", "good"):
+        await world.streams.create(create(path))
+    for _ in range(8):
+        queue.add("bad")
+        queue.add("good")
+        await asyncio.sleep(MIN_BACKOFF_S * 0.99)
+    assert compacted == ["good"] * 8
+    assert world.metrics.background_task_errors == {("test", "failed"): 4}, "after 0, 1, 3 and 7 delays"
+    assert not world.fatal
+    running.cancel()

@@ -23,287 +23,237 @@ from tests.support.virtual_time_node import (
     background_tasks,
     content,
     create,
-    simulate,
     start_node,
     stream_exists,
 )
 
-
-def test_reads_and_appends_renew_ttl_but_head_does_not() -> None:
-    async def main() -> None:
-        world = await start_node()
-        for path in ("read", "append", "head"):
-            await world.streams.create(create(path, ttl_s=10))
-        for _ in range(5):
-            await asyncio.sleep(7)
-            assert isinstance(await world.streams.read("read", OffsetSentinel.NOW), Page)
-            assert isinstance(await world.streams.append(append("append")), Appended)
-            await world.streams.head("head")
-        assert await stream_exists(world, "read")
-        assert await stream_exists(world, "append")
-        assert not await stream_exists(world, "head")
-
-    simulate(main)
+pytestmark = pytest.mark.loop("virtual")
 
 
-def test_stream_expires_exactly_at_ttl() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s", ttl_s=10))
-        await asyncio.sleep(9.999)
-        assert await stream_exists(world, "s")
-        await asyncio.sleep(0.001)
-        assert not await stream_exists(world, "s")
-        assert await world.streams.append(append("s")) == NotFound()
+async def test_reads_and_appends_renew_ttl_but_head_does_not() -> None:
+    world = await start_node()
+    for path in ("read", "append", "head"):
+        await world.streams.create(create(path, ttl_s=10))
+    for _ in range(5):
+        await asyncio.sleep(7)
+        assert isinstance(await world.streams.read("read", OffsetSentinel.NOW), Page)
+        assert isinstance(await world.streams.append(append("append")), Appended)
+        await world.streams.head("head")
+    assert await stream_exists(world, "read")
+    assert await stream_exists(world, "append")
+    assert not await stream_exists(world, "head")
 
-    simulate(main)
+
+async def test_stream_expires_exactly_at_ttl() -> None:
+    world = await start_node()
+    await world.streams.create(create("s", ttl_s=10))
+    await asyncio.sleep(9.999)
+    assert await stream_exists(world, "s")
+    await asyncio.sleep(0.001)
+    assert not await stream_exists(world, "s")
+    assert await world.streams.append(append("s")) == NotFound()
 
 
-def test_read_within_touch_interval_renews_ttl_without_replication() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s", ttl_s=10))
-        steps = world.metrics.replica_steps
-        await asyncio.sleep(0.9)
-        await world.streams.read("s", OffsetSentinel.NOW)
-        assert world.metrics.replica_steps == steps, "nothing was replicated"
-        await asyncio.sleep(9.5)
-        assert await stream_exists(world, "s"), "10.4 s after its creation, 9.5 s after the read"
-        await asyncio.sleep(0.5)
-        assert not await stream_exists(world, "s")
-
-    simulate(main)
+async def test_read_within_touch_interval_renews_ttl_without_replication() -> None:
+    world = await start_node()
+    await world.streams.create(create("s", ttl_s=10))
+    steps = world.metrics.replica_steps
+    await asyncio.sleep(0.9)
+    await world.streams.read("s", OffsetSentinel.NOW)
+    assert world.metrics.replica_steps == steps, "nothing was replicated"
+    await asyncio.sleep(9.5)
+    assert await stream_exists(world, "s"), "10.4 s after its creation, 9.5 s after the read"
+    await asyncio.sleep(0.5)
+    assert not await stream_exists(world, "s")
 
 
 @pytest.mark.parametrize("command", [create("s"), append("s"), Delete("s")], ids=["create", "append", "delete"])
-def test_write_after_deadline_finds_stream_deleted(command: Create | Append | Delete) -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s", ttl_s=10))
-        await world.streams.append(append("s", b"old"))
-        await asyncio.sleep(10)
-        if isinstance(command, Create):
-            outcome = await world.streams.create(command)
-            assert isinstance(outcome, Created)
-            assert not outcome.existed
-            assert await content(world, "s") == b""
-        elif isinstance(command, Append):
-            assert await world.streams.append(command) == NotFound()
-        else:
-            assert await world.streams.delete(command) == NotFound()
-
-    simulate(main)
+async def test_write_after_deadline_finds_stream_deleted(command: Create | Append | Delete) -> None:
+    world = await start_node()
+    await world.streams.create(create("s", ttl_s=10))
+    await world.streams.append(append("s", b"old"))
+    await asyncio.sleep(10)
+    if isinstance(command, Create):
+        outcome = await world.streams.create(command)
+        assert isinstance(outcome, Created)
+        assert not outcome.existed
+        assert await content(world, "s") == b""
+    elif isinstance(command, Append):
+        assert await world.streams.append(command) == NotFound()
+    else:
+        assert await world.streams.delete(command) == NotFound()
 
 
-def test_expired_source_is_soft_deleted_and_cannot_be_forked() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s", ttl_s=10))
-        await world.streams.create(create("f", ttl_s=100, fork=Fork("s", None, 0)))
-        await asyncio.sleep(10)
-        outcome = await world.streams.create(create("g", fork=Fork("s", None, 0)))
-        assert type(outcome).__name__ == "ForkSourceDeleted"
-        assert await world.streams.head("s") == SoftDeleted()
-        assert await stream_exists(world, "f")
-
-    simulate(main)
+async def test_expired_source_is_soft_deleted_and_cannot_be_forked() -> None:
+    world = await start_node()
+    await world.streams.create(create("s", ttl_s=10))
+    await world.streams.create(create("f", ttl_s=100, fork=Fork("s", None, 0)))
+    await asyncio.sleep(10)
+    outcome = await world.streams.create(create("g", fork=Fork("s", None, 0)))
+    assert type(outcome).__name__ == "ForkSourceDeleted"
+    assert await world.streams.head("s") == SoftDeleted()
+    assert await stream_exists(world, "f")
 
 
-def test_background_task_expires_idle_streams() -> None:
-    async def main() -> None:
-        world = await start_node()
-        for number in range(20):
-            await world.streams.create(create(f"s{number}", ttl_s=10))
-        wall_end = world.clock.wall_ms() + 10_000
-        await world.streams.create(create("wall", expires_at_ms=wall_end))
-        await world.streams.create(create("kept", ttl_s=1_000))
-        await asyncio.sleep(9)
-        await world.streams.append(append("s0"))
-        await asyncio.sleep(1)
-        await background_tasks(world).expire_streams()
-        view = world.driver.replica.store.committed
-        assert [number for number in range(20) if view.find(f"s{number}") is not None] == [0]
-        assert view.find("wall") is None
-        assert view.find("kept") is not None
-        await asyncio.sleep(9)
-        await background_tasks(world).expire_streams()
-        assert view.find("s0") is None, "the first round rescheduled its expiry entry"
-
-    simulate(main)
+async def test_background_task_expires_idle_streams() -> None:
+    world = await start_node()
+    for number in range(20):
+        await world.streams.create(create(f"s{number}", ttl_s=10))
+    wall_end = world.clock.wall_ms() + 10_000
+    await world.streams.create(create("wall", expires_at_ms=wall_end))
+    await world.streams.create(create("kept", ttl_s=1_000))
+    await asyncio.sleep(9)
+    await world.streams.append(append("s0"))
+    await asyncio.sleep(1)
+    await background_tasks(world).expire_streams()
+    view = world.driver.replica.store.committed
+    assert [number for number in range(20) if view.find(f"s{number}") is not None] == [0]
+    assert view.find("wall") is None
+    assert view.find("kept") is not None
+    await asyncio.sleep(9)
+    await background_tasks(world).expire_streams()
+    assert view.find("s0") is None, "the first round rescheduled its expiry entry"
 
 
-def test_streams_in_grace_period_do_not_block_expiry_of_others(
+async def test_streams_in_grace_period_do_not_block_expiry_of_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("durable_streams_cluster.service.background.EXPIRY_ENTRIES_PER_ROUND", 2)
-
-    async def main() -> None:
-        kv = StallingKv()
-        world = await start_node(kv)
-        for path in ("a", "b"):
-            await world.streams.create(create(path, ttl_s=100))
-        await asyncio.sleep(0.001)
-        await world.streams.create(create("later"))
-        restarted = await start_node(kv)
-        await asyncio.sleep(50)
-        await restarted.streams.create(create("c", ttl_s=52))
-        await asyncio.sleep(53)
-        tasks = background_tasks(restarted)
-        for _ in range(3):
-            await tasks.expire_streams()
-        view = restarted.driver.replica.store.committed
-        assert view.find("a") is not None
-        assert view.find("c") is None
-
-    simulate(main)
+    kv = StallingKv()
+    world = await start_node(kv)
+    for path in ("a", "b"):
+        await world.streams.create(create(path, ttl_s=100))
+    await asyncio.sleep(0.001)
+    await world.streams.create(create("later"))
+    restarted = await start_node(kv)
+    await asyncio.sleep(50)
+    await restarted.streams.create(create("c", ttl_s=52))
+    await asyncio.sleep(53)
+    tasks = background_tasks(restarted)
+    for _ in range(3):
+        await tasks.expire_streams()
+    view = restarted.driver.replica.store.committed
+    assert view.find("a") is not None
+    assert view.find("c") is None
 
 
-def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
-    async def main() -> None:
-        world = await start_node()
-        for path in ("gone", "kept"):
-            await world.streams.create(create(path, ttl_s=100))
-            await world.streams.read(path, OffsetSentinel.NOW)
-        await world.driver.group.propose(Delete("gone"), 100)
-        await background_tasks(world).expire_streams()
-        assert len(world.streams.expiry._renewed) == 1
-
-    simulate(main)
+async def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
+    world = await start_node()
+    for path in ("gone", "kept"):
+        await world.streams.create(create(path, ttl_s=100))
+        await world.streams.read(path, OffsetSentinel.NOW)
+    await world.driver.group.propose(Delete("gone"), 100)
+    await background_tasks(world).expire_streams()
+    assert len(world.streams.expiry._renewed) == 1
 
 
-def test_wall_clock_jump_expires_nothing_until_trusted() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("ttl", ttl_s=10_000))
-        await world.streams.create(create("date", expires_at_ms=world.clock.wall_ms() + 3_600_000))
-        world.clock.wall_offset_ms = -7_200_000
-        await background_tasks(world).expire_streams()
-        assert await stream_exists(world, "ttl")
-        assert await stream_exists(world, "date")
-        world.clock.wall_offset_ms = 3_600_000
-        await background_tasks(world).expire_streams()
-        assert await stream_exists(world, "date")
-        await asyncio.sleep(599)
-        assert await stream_exists(world, "date")
-        await asyncio.sleep(1)
-        assert not await stream_exists(world, "date"), "a wall clock that is stable for ten minutes is trusted"
-        await background_tasks(world).expire_streams()
-        assert await stream_exists(world, "ttl"), "TTLs do not depend on the wall clock"
-
-    simulate(main)
+async def test_wall_clock_jump_expires_nothing_until_trusted() -> None:
+    world = await start_node()
+    await world.streams.create(create("ttl", ttl_s=10_000))
+    await world.streams.create(create("date", expires_at_ms=world.clock.wall_ms() + 3_600_000))
+    world.clock.wall_offset_ms = -7_200_000
+    await background_tasks(world).expire_streams()
+    assert await stream_exists(world, "ttl")
+    assert await stream_exists(world, "date")
+    world.clock.wall_offset_ms = 3_600_000
+    await background_tasks(world).expire_streams()
+    assert await stream_exists(world, "date")
+    await asyncio.sleep(599)
+    assert await stream_exists(world, "date")
+    await asyncio.sleep(1)
+    assert not await stream_exists(world, "date"), "a wall clock that is stable for ten minutes is trusted"
+    await background_tasks(world).expire_streams()
+    assert await stream_exists(world, "ttl"), "TTLs do not depend on the wall clock"
 
 
-def test_expires_at_is_enforced_under_continuous_appends() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s", expires_at_ms=world.clock.wall_ms() + 1_000))
-        outcomes = []
-        for _ in range(40):
-            world.disk.hold = True
-            waiting = [asyncio.ensure_future(world.streams.append(append("s"))) for _ in range(3)]
-            await asyncio.sleep(0.05)
-            world.disk.release()
-            outcomes += await asyncio.gather(*waiting)
-        assert outcomes[-1] == NotFound()
-        assert not await stream_exists(world, "s")
-
-    simulate(main)
+async def test_expires_at_is_enforced_under_continuous_appends() -> None:
+    world = await start_node()
+    await world.streams.create(create("s", expires_at_ms=world.clock.wall_ms() + 1_000))
+    outcomes = []
+    for _ in range(40):
+        world.disk.hold = True
+        waiting = [asyncio.ensure_future(world.streams.append(append("s"))) for _ in range(3)]
+        await asyncio.sleep(0.05)
+        world.disk.release()
+        outcomes += await asyncio.gather(*waiting)
+    assert outcomes[-1] == NotFound()
+    assert not await stream_exists(world, "s")
 
 
-def test_new_leader_delays_expiry_and_extends_ttl_by_a_tenth() -> None:
-    async def main() -> None:
-        kv = StallingKv()
-        world = await start_node(kv)
-        await world.streams.create(create("s", ttl_s=100))
-        await world.streams.create(create("short", ttl_s=1))
-        await asyncio.sleep(0.001)
-        await world.streams.create(create("later"))
-        restarted = await start_node(kv, origin_ms=77)
-        await asyncio.sleep(1.999)
-        assert await stream_exists(restarted, "short"), "nothing expires in the first two seconds"
-        await asyncio.sleep(0.001)
-        assert not await stream_exists(restarted, "short")
-        await asyncio.sleep(107.9)
-        assert await stream_exists(restarted, "s"), (
-            "the old leader may have seen reads up to a tenth of the TTL after the touch"
-        )
-        await asyncio.sleep(0.1)
-        assert not await stream_exists(restarted, "s")
-
-    simulate(main)
+async def test_new_leader_delays_expiry_and_extends_ttl_by_a_tenth() -> None:
+    kv = StallingKv()
+    world = await start_node(kv)
+    await world.streams.create(create("s", ttl_s=100))
+    await world.streams.create(create("short", ttl_s=1))
+    await asyncio.sleep(0.001)
+    await world.streams.create(create("later"))
+    restarted = await start_node(kv, origin_ms=77)
+    await asyncio.sleep(1.999)
+    assert await stream_exists(restarted, "short"), "nothing expires in the first two seconds"
+    await asyncio.sleep(0.001)
+    assert not await stream_exists(restarted, "short")
+    await asyncio.sleep(107.9)
+    assert await stream_exists(restarted, "s"), (
+        "the old leader may have seen reads up to a tenth of the TTL after the touch"
+    )
+    await asyncio.sleep(0.1)
+    assert not await stream_exists(restarted, "s")
 
 
-def test_grace_period_covers_stream_touched_by_last_log_entry() -> None:
-    async def main() -> None:
-        kv = StallingKv()
-        world = await start_node(kv)
-        await world.streams.create(create("s", ttl_s=1))
-        restarted = await start_node(kv, origin_ms=77)
-        await asyncio.sleep(1.999)
-        assert await stream_exists(restarted, "s"), "nothing expires in the first two seconds"
-
-    simulate(main)
+async def test_grace_period_covers_stream_touched_by_last_log_entry() -> None:
+    kv = StallingKv()
+    world = await start_node(kv)
+    await world.streams.create(create("s", ttl_s=1))
+    restarted = await start_node(kv, origin_ms=77)
+    await asyncio.sleep(1.999)
+    assert await stream_exists(restarted, "s"), "nothing expires in the first two seconds"
 
 
-def test_no_grace_period_for_stream_touched_under_new_leader() -> None:
-    async def main() -> None:
-        kv = StallingKv()
-        world = await start_node(kv)
-        await world.streams.create(create("s", ttl_s=10))
-        restarted = await start_node(kv)
-        await asyncio.sleep(5)
-        await restarted.streams.append(append("s"))
-        await asyncio.sleep(9.9)
-        assert await stream_exists(restarted, "s")
-        await asyncio.sleep(0.1)
-        assert not await stream_exists(restarted, "s")
-
-    simulate(main)
+async def test_no_grace_period_for_stream_touched_under_new_leader() -> None:
+    kv = StallingKv()
+    world = await start_node(kv)
+    await world.streams.create(create("s", ttl_s=10))
+    restarted = await start_node(kv)
+    await asyncio.sleep(5)
+    await restarted.streams.append(append("s"))
+    await asyncio.sleep(9.9)
+    assert await stream_exists(restarted, "s")
+    await asyncio.sleep(0.1)
+    assert not await stream_exists(restarted, "s")
 
 
-def test_downtime_does_not_count_toward_ttl() -> None:
-    async def main() -> None:
-        kv = StallingKv()
-        world = await start_node(kv, origin_ms=1_000_000)
-        await world.streams.create(create("s", ttl_s=100))
-        restarted = await start_node(kv, origin_ms=900_000_000)
-        await asyncio.sleep(3)
-        assert await stream_exists(restarted, "s")
-
-    simulate(main)
+async def test_downtime_does_not_count_toward_ttl() -> None:
+    kv = StallingKv()
+    world = await start_node(kv, origin_ms=1_000_000)
+    await world.streams.create(create("s", ttl_s=100))
+    restarted = await start_node(kv, origin_ms=900_000_000)
+    await asyncio.sleep(3)
+    assert await stream_exists(restarted, "s")
 
 
-def test_single_node_raises_feature_level() -> None:
+async def test_single_node_raises_feature_level() -> None:
     """Regression: a single node does not tick, so it kept using the old feature level after an upgrade."""
-
-    async def main() -> None:
-        world = await start_node()
-        levels = world.driver.replica.levels
-        levels.supported += 1
-        running = asyncio.ensure_future(background_tasks(world).run())
-        await asyncio.sleep(ROLLBACK_WINDOW_MS / 1000 + 5)
-        assert levels.active == levels.supported
-        running.cancel()
-
-    simulate(main)
+    world = await start_node()
+    levels = world.driver.replica.levels
+    levels.supported += 1
+    running = asyncio.ensure_future(background_tasks(world).run())
+    await asyncio.sleep(ROLLBACK_WINDOW_MS / 1000 + 5)
+    assert levels.active == levels.supported
+    running.cancel()
 
 
-def test_follower_read_renews_many_ttls_in_one_batch() -> None:
+async def test_follower_read_renews_many_ttls_in_one_batch() -> None:
     """Regression: the leader answered a follower's batched read index request after one commit per stream."""
-
-    async def main() -> None:
-        driver, followers = await start_leader()
-        streams = LocalStreamService(
-            driver.group, Limits(), policies=Policies({}), authenticator=None, validators=(), shards=SingleShardCalls()
-        )
-        driver._ready_loop.start(streams.expiry)
-        paths = [f"s{number}" for number in range(50)]
-        await asyncio.gather(*(streams.create(create(path, ttl_s=3600)) for path in paths))
-        await asyncio.sleep(400)
-        before = driver.replica.core.log.last
-        followers.deliver(FIRST_PEER, ReadIndexRequest(1, tuple(paths), ()))
-        await asyncio.sleep(1)
-        assert any(isinstance(message, ReadIndexResponse) for _, message in followers.received)
-        assert driver.replica.core.log.last <= before + 2
-
-    simulate(main)
+    driver, followers = await start_leader()
+    streams = LocalStreamService(
+        driver.group, Limits(), policies=Policies({}), authenticator=None, validators=(), shards=SingleShardCalls()
+    )
+    driver._ready_loop.start(streams.expiry)
+    paths = [f"s{number}" for number in range(50)]
+    await asyncio.gather(*(streams.create(create(path, ttl_s=3600)) for path in paths))
+    await asyncio.sleep(400)
+    before = driver.replica.core.log.last
+    followers.deliver(FIRST_PEER, ReadIndexRequest(1, tuple(paths), ()))
+    await asyncio.sleep(1)
+    assert any(isinstance(message, ReadIndexResponse) for _, message in followers.received)
+    assert driver.replica.core.log.last <= before + 2

@@ -1,7 +1,8 @@
 """Forks whose source is on another shard, through the stream services of several shards."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -33,7 +34,9 @@ from durable_streams_cluster.streams.outcomes import (
     SoftDeleted,
 )
 from tests.support.sharded import Deployment, running_shards
-from tests.support.virtual_time_node import append, create, simulate
+from tests.support.virtual_time_node import append, create
+
+pytestmark = pytest.mark.loop("virtual")
 
 AUDIT_WAIT_S = 8
 
@@ -68,15 +71,13 @@ class Family:
             assert (admission.inflight_bytes, admission.pending_writes) == (0, 0)
 
 
-def run(test: Callable[[Family], Awaitable[None]], *, background: bool = True) -> None:
-    async def main() -> None:
-        async with running_shards(3, background=background) as deployment:
-            family = Family(deployment)
-            await family.streams(0).create(replace(create(family.source, ttl_s=3600), body=b"abc"))
-            await family.streams(0).append(append(family.source, b"def"))
-            await test(family)
-
-    simulate(main)
+@asynccontextmanager
+async def running_family(*, background: bool = True) -> AsyncIterator[Family]:
+    async with running_shards(3, background=background) as deployment:
+        family = Family(deployment)
+        await family.streams(0).create(replace(create(family.source, ttl_s=3600), body=b"abc"))
+        await family.streams(0).append(append(family.source, b"def"))
+        yield family
 
 
 @pytest.mark.parametrize(
@@ -94,8 +95,10 @@ def run(test: Callable[[Family], Awaitable[None]], *, background: bool = True) -
         (None, 0, {"body": b"xy", "max_bytes": 7}),
     ],
 )
-def test_outcomes_match_those_of_local_fork(position: int | None, sub_offset: int, changes: dict[str, Any]) -> None:
-    async def test(family: Family) -> None:
+async def test_outcomes_match_those_of_local_fork(
+    position: int | None, sub_offset: int, changes: dict[str, Any]
+) -> None:
+    async with running_family(background=False) as family:
         source = await family.streams(0).head(family.source)
         offset = None if position is None else Offset(source.next_offset.generation, position) if position else START
         command = replace(family.fork, fork=Fork(family.source, offset, sub_offset), **changes)
@@ -110,11 +113,9 @@ def test_outcomes_match_those_of_local_fork(position: int | None, sub_offset: in
 
         assert await observe(1) == await observe(0)
 
-    run(test, background=False)
 
-
-def test_refuses_fork_of_deleted_or_expired_source() -> None:
-    async def test(family: Family) -> None:
+async def test_refuses_fork_of_deleted_or_expired_source() -> None:
+    async with running_family(background=False) as family:
         expired = family.deployment.path_on(0, "expired")
         await family.streams(0).create(create(expired, ttl_s=1))
         await family.streams(0).create(replace(family.fork, path=family.deployment.path_on(0, "sibling")))
@@ -123,11 +124,9 @@ def test_refuses_fork_of_deleted_or_expired_source() -> None:
         assert await family.streams(1).create(family.fork) == ForkSourceDeleted()
         assert await family.streams(1).create(create(family.path, fork=Fork(expired, None, 0))) == ForkSourceMissing()
 
-    run(test, background=False)
 
-
-def test_requests_for_the_path_wait_for_the_fork_in_order() -> None:
-    async def test(family: Family) -> None:
+async def test_requests_for_the_path_wait_for_the_fork_in_order() -> None:
+    async with running_family() as family:
         streams = family.streams(1)
         disk = family.deployment.shards[0].world.disk
         disk.hold = True
@@ -143,23 +142,19 @@ def test_requests_for_the_path_wait_for_the_fork_in_order() -> None:
         assert await family.fork_count() == 1
         family.assert_idle()
 
-    run(test)
 
-
-def test_leader_finishes_intent_of_failed_proposer_while_writes_wait() -> None:
-    async def test(family: Family) -> None:
+async def test_leader_finishes_intent_of_failed_proposer_while_writes_wait() -> None:
+    async with running_family() as family:
         await family.deployment.shards[1].group.propose(replace(family.fork, body=b"g"), 0)
         appended = await family.streams(1).append(append(family.path))
         assert isinstance(appended, Appended)
         assert appended.next_offset.position == 8
         family.assert_idle()
 
-    run(test)
-
 
 @pytest.mark.parametrize("body", [b"", b"g"])
-def test_request_reports_creation_if_leader_completes_its_intent_first(body: bytes) -> None:
-    async def test(family: Family) -> None:
+async def test_request_reports_creation_if_leader_completes_its_intent_first(body: bytes) -> None:
+    async with running_family(background=False) as family:
         source_view, group = family.deployment.shards[0].group.view, family.deployment.shards[1].group
 
         def complete_and_append(step: ForkStep) -> None:
@@ -176,22 +171,18 @@ def test_request_reports_creation_if_leader_completes_its_intent_first(body: byt
         page = await family.streams(1).read(family.path, created.next_offset)
         assert (page.next.position, page.closed) == (7 + len(body), True)
 
-    run(test, background=False)
 
-
-def test_stuck_intent_is_explained() -> None:
-    async def test(family: Family) -> None:
+async def test_stuck_intent_is_explained() -> None:
+    async with running_family(background=False) as family:
         await family.deployment.shards[1].group.propose(family.fork, 0)
         for request in (family.streams(1).head(family.path), family.streams(1).delete(Delete(family.path))):
             with pytest.raises(Unavailable, match=f"waits for the shard of '{family.source}'"):
                 await request
 
-    run(test, background=False)
-
 
 @pytest.mark.parametrize("fault", ["unreachable", "unresponsive"])
-def test_unavailable_source_refuses_fork_and_frees_its_path(fault: str) -> None:
-    async def test(family: Family) -> None:
+async def test_unavailable_source_refuses_fork_and_frees_its_path(fault: str) -> None:
+    async with running_family() as family:
         disk = family.deployment.shards[0].world.disk
         if fault == "unreachable":
             family.deployment.cut(0)
@@ -206,21 +197,17 @@ def test_unavailable_source_refuses_fork_and_frees_its_path(fault: str) -> None:
         assert await family.fork_count() == 0
         family.assert_idle()
 
-    run(test)
 
-
-def test_fork_over_quota_leaves_no_pin() -> None:
-    async def test(family: Family) -> None:
+async def test_fork_over_quota_leaves_no_pin() -> None:
+    async with running_family(background=False) as family:
         with pytest.raises(OverQuota):
             await family.streams(1).create(replace(family.fork, owner="me", quota=Quota(0, None)))
         assert await family.fork_count() == 0
         family.assert_idle()
 
-    run(test, background=False)
 
-
-def test_delete_of_last_fork_cascades_across_shards_before_it_is_answered() -> None:
-    async def test(family: Family) -> None:
+async def test_delete_of_last_fork_cascades_across_shards_before_it_is_answered() -> None:
+    async with running_family(background=False) as family:
         leaf = family.deployment.path_on(2, "leaf")
         await family.streams(1).create(family.fork)
         await family.streams(2).create(create(leaf, fork=Fork(family.path, None, 0)))
@@ -230,13 +217,10 @@ def test_delete_of_last_fork_cascades_across_shards_before_it_is_answered() -> N
         assert await family.streams(0).head(family.source) == await family.streams(1).head(family.path) == NotFound()
         family.assert_idle()
 
-    run(test, background=False)
 
-
-def test_unavailable_shard_delays_only_its_own_unpins(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unavailable_shard_delays_only_its_own_unpins(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("durable_streams_cluster.service.fork_protocol.SWEEP_BATCH_SIZE", 2)
-
-    async def test(family: Family) -> None:
+    async with running_family() as family:
         deployment, other = family.deployment, family.deployment.path_on(2, "source")
         await family.streams(2).create(create(other))
         paths = [deployment.path_on(1, f"fork{number}") for number in range(8)]
@@ -255,11 +239,9 @@ def test_unavailable_shard_delays_only_its_own_unpins(monkeypatch: pytest.Monkey
         await asyncio.sleep(20)
         assert await family.fork_count() == 0
 
-    run(test)
 
-
-def test_audit_removes_delayed_pin_but_only_after_an_answer() -> None:
-    async def test(family: Family) -> None:
+async def test_audit_removes_delayed_pin_but_only_after_an_answer() -> None:
+    async with running_family() as family:
         await family.streams(1).create(replace(family.fork, path=family.deployment.path_on(1, "kept")))
         pin = (await family.deployment.shards[1].group.propose(family.fork, 0)).pin
         await family.streams(1).delete(Delete(family.path))
@@ -272,21 +254,17 @@ def test_audit_removes_delayed_pin_but_only_after_an_answer() -> None:
         assert await family.fork_count() == 1
         assert family.deployment.shards[0].group.view.unaudited_pins(2**62, None, 1) == []
 
-    run(test)
 
-
-def test_audit_counts_intents_and_is_answered_only_by_the_owner() -> None:
-    async def test(family: Family) -> None:
+async def test_audit_counts_intents_and_is_answered_only_by_the_owner() -> None:
+    async with running_family(background=False) as family:
         pin = (await family.deployment.shards[1].group.propose(family.fork, 0)).pin
         assert await family.call(1, AUDIT, AuditRequest(pin.fork_ref, family.path))
         with pytest.raises(WrongShard):
             await family.call(2, AUDIT, AuditRequest(pin.fork_ref, family.path))
 
-    run(test, background=False)
 
-
-def test_fork_waits_for_short_hold() -> None:
-    async def test(family: Family) -> None:
+async def test_fork_waits_for_short_hold() -> None:
+    async with running_family() as family:
         held = await family.call(0, HOLD, Hold("backup"))
         forked = family.streams(1).create(family.fork)
         await asyncio.sleep(1)
@@ -294,11 +272,9 @@ def test_fork_waits_for_short_hold() -> None:
         assert (await family.call(0, RELEASE, Release("backup", held.since_ms))).was_held
         assert isinstance(await forked, Created)
 
-    run(test)
 
-
-def test_abandoned_hold_refuses_forks_until_it_expires() -> None:
-    async def test(family: Family) -> None:
+async def test_abandoned_hold_refuses_forks_until_it_expires() -> None:
+    async with running_family() as family:
         held = await family.call(0, HOLD, Hold("backup"))
         with pytest.raises(Unavailable, match="a backup is taking its checkpoints"):
             await family.streams(1).create(family.fork)
@@ -306,12 +282,10 @@ def test_abandoned_hold_refuses_forks_until_it_expires() -> None:
         assert isinstance(await family.streams(1).create(family.fork), Created)
         assert not (await family.call(0, RELEASE, Release("backup", held.since_ms))).was_held
 
-    run(test)
-
 
 @pytest.mark.parametrize("step", ForkStep)
-def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
-    async def test(family: Family) -> None:
+async def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
+    async with running_family() as family:
         deployment, restarts = family.deployment, list[asyncio.Task[None]]()
 
         def crash_after_step(shard: int) -> None:
@@ -343,10 +317,8 @@ def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
         assert await family.streams(0).head(family.source) == NotFound()
         family.assert_idle()
 
-    run(test)
 
-
-def test_concurrent_forks_into_one_append_succeed_on_a_slow_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_forks_into_one_append_succeed_on_a_slow_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: each fork scanned the append from its start, so most of the pins timed out in the queue."""
     run_slice = forking._run_slice
 
@@ -355,8 +327,7 @@ def test_concurrent_forks_into_one_append_succeed_on_a_slow_node(monkeypatch: py
         return await run_slice(search)
 
     monkeypatch.setattr(forking, "_run_slice", run_slice_slowly)
-
-    async def test(family: Family) -> None:
+    async with running_family() as family:
         source, counts = family.deployment.path_on(0, "json"), range(125_000, 45_000, -1_000)
         await family.streams(0).create(
             Create(source, "application/json", None, None, False, b"1," * 125_000 + b"1", None)
@@ -368,14 +339,13 @@ def test_concurrent_forks_into_one_append_succeed_on_a_slow_node(monkeypatch: py
         results = [family.streams(1).create(fork) for fork in forks]
         assert [(await result).next_offset.position for result in results] == [2 * count - 1 for count in counts]
 
-    run(test)
-
 
 @pytest.mark.parametrize("is_inherited", [False, True], ids=["source on that shard", "fork point on that shard"])
-def test_forks_that_wait_for_one_shard_do_not_block_others(monkeypatch: pytest.MonkeyPatch, is_inherited: bool) -> None:
+async def test_forks_that_wait_for_one_shard_do_not_block_others(
+    monkeypatch: pytest.MonkeyPatch, is_inherited: bool
+) -> None:
     monkeypatch.setattr(forking, "MAX_PENDING_FORKS", 2)
-
-    async def test(family: Family) -> None:
+    async with running_family() as family:
         deployment, streams = family.deployment, family.streams(1)
         await streams.create(family.fork)
         deployment.cut(0)
@@ -394,5 +364,3 @@ def test_forks_that_wait_for_one_shard_do_not_block_others(monkeypatch: pytest.M
         for result in blocked:
             with pytest.raises(Unavailable):
                 await result
-
-    run(test)

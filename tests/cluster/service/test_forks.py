@@ -12,7 +12,9 @@ from durable_streams_cluster.streams.forks import MAX_SCAN_STEPS
 from durable_streams_cluster.streams.json_mode import STEPS_PER_YIELD
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, ForkRejected, NotFound
-from tests.support.virtual_time_node import append, content, create, settle, simulate, start_node, stream_exists
+from tests.support.virtual_time_node import append, content, create, settle, start_node, stream_exists
+
+pytestmark = pytest.mark.loop("virtual")
 
 JSON = "application/json"
 NUMBERS = b"1," * MAX_SCAN_STEPS + b"1,1"
@@ -32,138 +34,113 @@ def fork(sub_offset: int, path: str = "f") -> Create:
     ],
 )
 @pytest.mark.parametrize("source", ["applied", "in flight", "replaced in flight"])
-def test_forks_source_as_it_is_at_apply(
+async def test_forks_source_as_it_is_at_apply(
     content_type: str, body: bytes, sub_offset: int, expected: bytes | None, source: str
 ) -> None:
-    async def main() -> None:
-        world = await start_node()
-        if source == "replaced in flight":
-            await world.streams.create(replace(create("s"), content_type=JSON, body=b"1,2,3,4,5,6,7,8"))
-        world.disk.hold = True
-        world.streams.delete(Delete("s"))
-        created = world.streams.create(replace(create("s"), content_type=content_type, body=body))
-        if source == "applied":
-            world.disk.release()
-            await created
-        forked = world.streams.create(fork(sub_offset))
-        closed = world.streams.append(Append("f", None, b"", True, None, None))
-        await settle()
+    world = await start_node()
+    if source == "replaced in flight":
+        await world.streams.create(replace(create("s"), content_type=JSON, body=b"1,2,3,4,5,6,7,8"))
+    world.disk.hold = True
+    world.streams.delete(Delete("s"))
+    created = world.streams.create(replace(create("s"), content_type=content_type, body=body))
+    if source == "applied":
         world.disk.release()
-        if expected is None:
-            assert isinstance(await forked, ForkRejected)
-            assert await closed == NotFound()
-        else:
-            assert isinstance(await forked, Created)
-            assert isinstance(await closed, Appended), "a later write must not overtake the fork"
-            assert await content(world, "f") == expected
-        assert (world.driver.admission.inflight_bytes, world.driver.admission.pending_writes) == (0, 0)
+        await created
+    forked = world.streams.create(fork(sub_offset))
+    closed = world.streams.append(Append("f", None, b"", True, None, None))
+    await settle()
+    world.disk.release()
+    if expected is None:
+        assert isinstance(await forked, ForkRejected)
+        assert await closed == NotFound()
+    else:
+        assert isinstance(await forked, Created)
+        assert isinstance(await closed, Appended), "a later write must not overtake the fork"
+        assert await content(world, "f") == expected
+    assert (world.driver.admission.inflight_bytes, world.driver.admission.pending_writes) == (0, 0)
 
-    simulate(main)
 
-
-def test_searches_of_one_owner_do_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_searches_of_one_owner_do_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forking, "MAX_PENDING_FORKS", 5)
-
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-        slow = [world.streams.create(replace(fork(60_000, f"f{number}"), owner="a")) for number in range(5)]
-        assert isinstance(await world.streams.create(replace(fork(2 * STEPS_PER_YIELD), owner="b")), Created)
-        assert not await stream_exists(world, "f0")
-        assert [type(await future) for future in slow] == 5 * [Created]
-
-    simulate(main)
+    world = await start_node()
+    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
+    slow = [world.streams.create(replace(fork(60_000, f"f{number}"), owner="a")) for number in range(5)]
+    assert isinstance(await world.streams.create(replace(fork(2 * STEPS_PER_YIELD), owner="b")), Created)
+    assert not await stream_exists(world, "f0")
+    assert [type(await future) for future in slow] == 5 * [Created]
 
 
 @pytest.mark.parametrize("owners", ["aaaa", "abcd"], ids=["same owner", "all slots taken"])
-def test_cheap_fork_does_not_wait_for_long_searches(owners: str) -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-        slow = [
-            world.streams.create(replace(fork(60_000, f"f{number}"), owner=owner))
-            for number, owner in enumerate(owners)
-        ]
-        assert isinstance(await world.streams.create(replace(fork(1), owner="a")), Created)
-        assert not await stream_exists(world, "f0")
-        assert [type(await future) for future in slow] == len(owners) * [Created]
-
-    simulate(main)
+async def test_cheap_fork_does_not_wait_for_long_searches(owners: str) -> None:
+    world = await start_node()
+    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
+    slow = [
+        world.streams.create(replace(fork(60_000, f"f{number}"), owner=owner)) for number, owner in enumerate(owners)
+    ]
+    assert isinstance(await world.streams.create(replace(fork(1), owner="a")), Created)
+    assert not await stream_exists(world, "f0")
+    assert [type(await future) for future in slow] == len(owners) * [Created]
 
 
-def test_resolution_delays_only_writes_to_the_new_fork() -> None:
+async def test_resolution_delays_only_writes_to_the_new_fork() -> None:
     """Regression: a thousand such forks in one log entry stalled all replicas for minutes."""
-
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-        await world.streams.create(create("other"))
-        created = world.streams.create(fork(MAX_SCAN_STEPS))
-        queued = [
-            world.streams.append(Append("f", JSON, b"2", False, None, None)),
-            world.streams.delete(Delete("f")),
-            world.streams.create(fork(1)),
-        ]
-        assert isinstance(await world.streams.append(append("other")), Appended)
-        assert world.streams._fork_resolver.queues
-        assert [type(result) for result in (await created, *[await result for result in queued])] == [
-            Created,
-            Appended,
-            Deleted,
-            Created,
-        ]
-        assert await content(world, "f") == b"1"
-        assert not world.streams._fork_resolver.queues
-
-    simulate(main)
+    world = await start_node()
+    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
+    await world.streams.create(create("other"))
+    created = world.streams.create(fork(MAX_SCAN_STEPS))
+    queued = [
+        world.streams.append(Append("f", JSON, b"2", False, None, None)),
+        world.streams.delete(Delete("f")),
+        world.streams.create(fork(1)),
+    ]
+    assert isinstance(await world.streams.append(append("other")), Appended)
+    assert world.streams._fork_resolver.queues
+    assert [type(result) for result in (await created, *[await result for result in queued])] == [
+        Created,
+        Appended,
+        Deleted,
+        Created,
+    ]
+    assert await content(world, "f") == b"1"
+    assert not world.streams._fork_resolver.queues
 
 
-def test_repeated_create_needs_no_search_unless_fork_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(replace(create("s"), content_type=JSON, body=b"1,2,3"))
-        await world.streams.create(fork(2))
-        deleted, repeated = world.streams.delete(Delete("f")), world.streams.create(fork(2))
-        assert isinstance(await deleted, Deleted)
-        created = await repeated
-        assert isinstance(created, Created)
-        assert not created.existed
-        monkeypatch.setattr(forks, "resolve_fork_point", None)
-        assert await world.streams.create(fork(2)) == replace(created, existed=True)
-
-    simulate(main)
+async def test_repeated_create_needs_no_search_unless_fork_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await start_node()
+    await world.streams.create(replace(create("s"), content_type=JSON, body=b"1,2,3"))
+    await world.streams.create(fork(2))
+    deleted, repeated = world.streams.delete(Delete("f")), world.streams.create(fork(2))
+    assert isinstance(await deleted, Deleted)
+    created = await repeated
+    assert isinstance(created, Created)
+    assert not created.existed
+    monkeypatch.setattr(forks, "resolve_fork_point", None)
+    assert await world.streams.create(fork(2)) == replace(created, existed=True)
 
 
-def test_queued_writes_count_toward_admission_limit() -> None:
-    async def main() -> None:
-        world = await start_node(limits=Limits(max_append_bytes=50_000, max_inflight_bytes=100_000))
-        await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-        created = world.streams.create(fork(1))
-        fork_append = Append("f", JSON, b'"%b"' % (30_000 * b"x"), False, None, None)
-        queued = [world.streams.append(fork_append) for _ in range(3)]
-        with pytest.raises(Overloaded, match="too many bytes"):
-            world.streams.append(fork_append)
-        assert isinstance(await created, Created)
-        assert [type(await result) for result in queued] == 3 * [Appended]
-        assert (world.driver.admission.inflight_bytes, world.driver.admission.pending_writes) == (0, 0)
-
-    simulate(main)
+async def test_queued_writes_count_toward_admission_limit() -> None:
+    world = await start_node(limits=Limits(max_append_bytes=50_000, max_inflight_bytes=100_000))
+    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
+    created = world.streams.create(fork(1))
+    fork_append = Append("f", JSON, b'"%b"' % (30_000 * b"x"), False, None, None)
+    queued = [world.streams.append(fork_append) for _ in range(3)]
+    with pytest.raises(Overloaded, match="too many bytes"):
+        world.streams.append(fork_append)
+    assert isinstance(await created, Created)
+    assert [type(await result) for result in queued] == 3 * [Appended]
+    assert (world.driver.admission.inflight_bytes, world.driver.admission.pending_writes) == (0, 0)
 
 
-def test_limits_pending_forks_and_queued_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_limits_pending_forks_and_queued_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forking, "MAX_PENDING_FORKS", 3)
     monkeypatch.setattr(forking, "MAX_QUEUED_WRITES", 2)
-
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-        created = [world.streams.create(fork(1, f"f{number}")) for number in range(3)]
-        with pytest.raises(Overloaded, match="nothing was created"):
-            world.streams.create(fork(1))
-        fork_append = Append("f0", JSON, b"2", False, None, None)
-        created += [world.streams.append(fork_append)]
-        with pytest.raises(Overloaded, match="nothing was stored"):
-            world.streams.append(fork_append)
-        assert len([await result for result in created]) == 4
-
-    simulate(main)
+    world = await start_node()
+    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
+    created = [world.streams.create(fork(1, f"f{number}")) for number in range(3)]
+    with pytest.raises(Overloaded, match="nothing was created"):
+        world.streams.create(fork(1))
+    fork_append = Append("f0", JSON, b"2", False, None, None)
+    created += [world.streams.append(fork_append)]
+    with pytest.raises(Overloaded, match="nothing was stored"):
+        world.streams.append(fork_append)
+    assert len([await result for result in created]) == 4

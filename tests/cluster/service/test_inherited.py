@@ -2,8 +2,6 @@
 
 import asyncio
 import json
-from collections.abc import Callable, Coroutine
-from functools import wraps
 from random import Random
 from typing import Any, ParamSpec
 
@@ -31,6 +29,8 @@ from tests.support.records import end_positions
 from tests.support.sharded import Deployment, ShardNode, running_shards
 from tests.support.virtual_time_node import append, create, settle, simulate
 
+pytestmark = pytest.mark.loop("virtual")
+
 P = ParamSpec("P")
 
 JSON = "application/json"
@@ -38,14 +38,6 @@ SHARDS = 3
 STEP_S = 10
 STEPS = ["append", "append", "append", "fork", "fork", "fork", "trim", "retain", "compact", "delete"]
 START = OffsetSentinel.START
-
-
-def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    @wraps(test)
-    def run(*args: P.args, **kwargs: P.kwargs) -> None:
-        simulate(lambda: test(*args, **kwargs))
-
-    return run
 
 
 def node_of(deployment: Deployment, path: str) -> ShardNode:
@@ -218,7 +210,6 @@ async def build_chain(deployment: Deployment, *parts: tuple[int, list[bytes]]) -
     return paths
 
 
-@in_virtual_time
 async def test_returns_chain_that_alternates_between_shards_in_one_page() -> None:
     async with running_shards(2) as deployment:
         *_, path = await build_chain(deployment, (0, [b"a"]), (1, [b"b"]), (0, [b"c"]), (0, [b"d"]), (1, [b"e"]))
@@ -226,7 +217,6 @@ async def test_returns_chain_that_alternates_between_shards_in_one_page() -> Non
         assert (page.content, page.up_to_date) == (b"abcde", True)
 
 
-@in_virtual_time
 async def test_only_inherited_data_is_unavailable_while_ancestor_shard_is_down() -> None:
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"ab", b"c\r"]), (1, []))
@@ -261,7 +251,6 @@ async def start_get(node: ShardNode, target: str) -> Exchange:
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-@in_virtual_time
 async def test_sse_from_fork_point_joins_crlf_unless_ancestor_shard_is_down(is_down: bool) -> None:
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"a\r"]), (1, []))
@@ -281,7 +270,6 @@ async def test_sse_from_fork_point_joins_crlf_unless_ancestor_shard_is_down(is_d
         )
 
 
-@in_virtual_time
 async def test_state_view_and_event_offsets_include_inherited_events() -> None:
     async with running_shards(2) as deployment:
         fork, offsets = None, []
@@ -297,7 +285,6 @@ async def test_state_view_and_event_offsets_include_inherited_events() -> None:
         assert [row["key"] for row in json.loads(view.body)] == ["0", "1"]
 
 
-@in_virtual_time
 async def test_returns_inherited_append_that_exceeds_page_and_cache() -> None:
     large = bytes(inherited.CACHE_BYTES // 2 + 1)
     async with running_shards(2) as deployment:
@@ -309,7 +296,6 @@ async def test_returns_inherited_append_that_exceeds_page_and_cache() -> None:
             at = page.next
 
 
-@in_virtual_time
 async def test_serves_cached_segment_after_fork_has_grown() -> None:
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"a"]), (1, []))
@@ -334,7 +320,6 @@ class GatedCalls:
         return await self._call(shard, method, request, timeout_s=timeout_s)
 
 
-@in_virtual_time
 async def test_coalesces_and_limits_queries_to_unresponsive_shard(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"a"]), (1, []))
@@ -349,7 +334,6 @@ async def test_coalesces_and_limits_queries_to_unresponsive_shard(monkeypatch: p
 
 
 @pytest.mark.parametrize("change", ["trim", "delete"])
-@in_virtual_time
 async def test_read_starts_over_if_fork_changes_during_query(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_shards(2) as deployment:
         source, path = await build_chain(deployment, (0, [b"a"]), (1, [b"b", b"c"]))
@@ -365,7 +349,6 @@ async def test_read_starts_over_if_fork_changes_during_query(change: str, monkey
         assert (result.content if isinstance(result, Page) else result) == (b"c" if change == "trim" else NotFound())
 
 
-@in_virtual_time
 async def test_rejects_read_while_other_pages_hold_too_much_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inherited, "MAX_LOADED_BYTES", 1)
     async with running_shards(2) as deployment:
@@ -377,7 +360,6 @@ async def test_rejects_read_while_other_pages_hold_too_much_memory(monkeypatch: 
         assert (await read_page(streams, path)).content == b"a"
 
 
-@in_virtual_time
 async def test_lagging_replica_runs_read_barrier_before_reporting_segment_missing() -> None:
     async with running_shards(1) as deployment:
         (path,) = await build_chain(deployment, (0, [b"a"]))
@@ -396,7 +378,6 @@ async def test_lagging_replica_runs_read_barrier_before_reporting_segment_missin
         assert await server.answer(replace(query, generation=meta.generation + 1)) == Answer(is_missing=True)
 
 
-@in_virtual_time
 async def test_lost_segment_is_gone_and_later_data_stays_readable() -> None:
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"a"]), (1, [b"b"]))
@@ -410,7 +391,6 @@ async def test_lost_segment_is_gone_and_later_data_stays_readable() -> None:
         assert (await read_page(deployment.shards[1].local, path, gone.first)).content == b"b"
 
 
-@in_virtual_time
 async def test_size_retention_trims_inside_inherited_segment_once_its_shard_is_back() -> None:
     async with running_shards(2, policies=parse_policies("chain/1 retain-bytes=4")) as deployment:
         _, path = await build_chain(deployment, (0, [b"aa", b"bb"]), (1, []))
@@ -424,7 +404,6 @@ async def test_size_retention_trims_inside_inherited_segment_once_its_shard_is_b
         assert (await read_page(streams, path)).content == b"bbcc"
 
 
-@in_virtual_time
 async def test_inherited_data_ages_from_creation_of_fork() -> None:
     async with running_shards(2, policies=parse_policies("chain/1 retain-age=60s")) as deployment:
         (source,) = await build_chain(deployment, (0, [b"a", b"b"]))

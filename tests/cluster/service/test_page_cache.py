@@ -12,7 +12,9 @@ from durable_streams_cluster.service.page_cache import PageCache
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.offsets import START
 from tests.support.records import separate_records
-from tests.support.virtual_time_node import append, create, simulate, start_node
+from tests.support.virtual_time_node import append, create, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 MAX_BYTES = 20_000
 SIZES = st.lists(st.tuples(st.integers(0, 5), st.integers(0, 12_000)), max_size=30)
@@ -34,20 +36,16 @@ def test_cache_respects_size_limit_without_double_counting(puts: list[tuple[int,
     assert cache.get(keys[0]) is not None, "a small page must always fit"
 
 
-def test_concurrent_readers_share_one_page_build(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_readers_share_one_page_build(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_module, "SLICE_RECORDS", 2)
-
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(create("s"))
-        for number in range(9):
-            await world.streams.append(append("s", b"%d" % number))
-        readers = [asyncio.ensure_future(world.streams.read("s", OffsetSentinel.START)) for _ in range(20)]
-        await asyncio.sleep(0)  # All readers have started, and the first is building the page.
-        readers[0].cancel()  # Cancelling the reader that started the build must not affect the others.
-        first, *others = [await reader for reader in readers[1:]]
-        assert isinstance(first, Page)
-        assert b"".join(first.bodies) == b"012345678"
-        assert all(other is first for other in others)
-
-    simulate(main)
+    world = await start_node()
+    await world.streams.create(create("s"))
+    for number in range(9):
+        await world.streams.append(append("s", b"%d" % number))
+    readers = [asyncio.ensure_future(world.streams.read("s", OffsetSentinel.START)) for _ in range(20)]
+    await asyncio.sleep(0)  # All readers have started, and the first is building the page.
+    readers[0].cancel()  # Cancelling the reader that started the build must not affect the others.
+    first, *others = [await reader for reader in readers[1:]]
+    assert isinstance(first, Page)
+    assert b"".join(first.bodies) == b"012345678"
+    assert all(other is first for other in others)

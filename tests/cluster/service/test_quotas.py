@@ -22,10 +22,12 @@ from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
-from tests.cluster.auth.factories import POLICY, async_test, mint_token
+from tests.cluster.auth.factories import POLICY, mint_token
 from tests.cluster.grpc_api.harness import GrpcNode, expect_error, grpc_node, read_responses
 from tests.cluster.http_api.test_auth import start_authenticated_app
-from tests.support.virtual_time_node import World, append, content, create, simulate, start_node
+from tests.support.virtual_time_node import World, append, content, create, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 QUOTA_POLICY = POLICY + "\n[limits]\nstreams = 2\nstored-bytes = 10\n"
 OWNER = "durable-streams me"
@@ -62,7 +64,7 @@ async def quota_error(call: object) -> str:
     return error.message
 
 
-@async_test
+@pytest.mark.loop("asyncio")
 async def test_enforces_stream_quota() -> None:
     async with grpc_node(authenticator=make_authenticator()) as server:
         for path in ("a", "b"):
@@ -77,7 +79,7 @@ async def test_enforces_stream_quota() -> None:
         assert usage_of(server) == OwnerUsage(2, 0)
 
 
-@async_test
+@pytest.mark.loop("asyncio")
 async def test_charges_bytes_to_owner_regardless_of_writer() -> None:
     async with grpc_node(authenticator=make_authenticator()) as server:
         await server.stub.Create(create_request("a", body=b"1234"), metadata=auth_metadata())
@@ -90,7 +92,7 @@ async def test_charges_bytes_to_owner_regardless_of_writer() -> None:
         assert usage_of(server) == OwnerUsage(1, 10)
 
 
-@async_test
+@pytest.mark.loop("asyncio")
 async def test_creator_owns_stream_unless_it_is_a_gateway() -> None:
     async with grpc_node(authenticator=make_authenticator()) as server:
         gateway = auth_metadata("all:* all:__ds/", "gateway")
@@ -115,121 +117,97 @@ def quota_service(world: World, policy: str = QUOTA_POLICY) -> LocalStreamServic
     )
 
 
-def test_internal_streams_are_charged_except_for_bookkeeping() -> None:
-    async def main() -> None:
-        streams = quota_service(await start_node())
-        await streams.create(replace(create("__ds/s"), owner=OWNER))
-        command = append("__ds/s", b"more than ten bytes")
-        with pytest.raises(Overloaded, match="storage quota exceeded"):
-            await streams.append(command)
-        assert isinstance(await streams.append(replace(command, is_quota_exempt=True)), Appended)
-        assert isinstance(await streams.append(replace(command, close=True)), Appended)
-
-    simulate(main)
+async def test_internal_streams_are_charged_except_for_bookkeeping() -> None:
+    streams = quota_service(await start_node())
+    await streams.create(replace(create("__ds/s"), owner=OWNER))
+    command = append("__ds/s", b"more than ten bytes")
+    with pytest.raises(Overloaded, match="storage quota exceeded"):
+        await streams.append(command)
+    assert isinstance(await streams.append(replace(command, is_quota_exempt=True)), Appended)
+    assert isinstance(await streams.append(replace(command, close=True)), Appended)
 
 
 @pytest.mark.parametrize("earlier_owner", ["no stream", None, "durable-streams other"])
-def test_quota_holds_for_append_while_create_is_in_flight(earlier_owner: str | None) -> None:
-    async def main() -> None:
-        world = await start_node()
-        if earlier_owner != "no stream":
-            await quota_service(world).create(replace(create("s"), owner=earlier_owner))
-        quota_service(world).delete(Delete("s"))
-        quota_service(world).create(replace(create("s"), owner=OWNER, body=b"123456"))
-        too_large, fitting = (quota_service(world).append(append("s", body)) for body in (b"abcde", b"7890"))
-        with pytest.raises(Overloaded, match="uses 6 of 10 bytes"):
-            await too_large
-        await fitting
-        assert await content(world, "s") == b"1234567890"
-
-    simulate(main)
+async def test_quota_holds_for_append_while_create_is_in_flight(earlier_owner: str | None) -> None:
+    world = await start_node()
+    if earlier_owner != "no stream":
+        await quota_service(world).create(replace(create("s"), owner=earlier_owner))
+    quota_service(world).delete(Delete("s"))
+    quota_service(world).create(replace(create("s"), owner=OWNER, body=b"123456"))
+    too_large, fitting = (quota_service(world).append(append("s", body)) for body in (b"abcde", b"7890"))
+    with pytest.raises(Overloaded, match="uses 6 of 10 bytes"):
+        await too_large
+    await fitting
+    assert await content(world, "s") == b"1234567890"
 
 
-def test_quota_holds_for_concurrent_writes_through_several_nodes() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await quota_service(world).create(replace(create("s"), owner=OWNER))
-        writes = [quota_service(world).create(replace(create(path), owner=OWNER)) for path in "abc"]
-        writes += [quota_service(world).append(append("s", b"1234")) for _ in range(4)]
-        for write in writes:
-            with contextlib.suppress(Overloaded):
-                await write
-        assert world.driver.group.view.usage(OWNER) == OwnerUsage(2, 8)
-
-    simulate(main)
+async def test_quota_holds_for_concurrent_writes_through_several_nodes() -> None:
+    world = await start_node()
+    await quota_service(world).create(replace(create("s"), owner=OWNER))
+    writes = [quota_service(world).create(replace(create(path), owner=OWNER)) for path in "abc"]
+    writes += [quota_service(world).append(append("s", b"1234")) for _ in range(4)]
+    for write in writes:
+        with contextlib.suppress(Overloaded):
+            await write
+    assert world.driver.group.view.usage(OWNER) == OwnerUsage(2, 8)
 
 
-def test_repeated_create_is_charged_if_stream_is_deleted_in_flight() -> None:
-    async def main() -> None:
-        world = await start_node()
-        streams, command = quota_service(world), replace(create("s"), owner=OWNER)
-        await streams.create(command)
-        streams.delete(Delete("s"))
-        with pytest.raises(Overloaded, match="storage quota exceeded"):
-            await streams.create(replace(command, body=b"more than ten bytes"))
-
-    simulate(main)
+async def test_repeated_create_is_charged_if_stream_is_deleted_in_flight() -> None:
+    world = await start_node()
+    streams, command = quota_service(world), replace(create("s"), owner=OWNER)
+    await streams.create(command)
+    streams.delete(Delete("s"))
+    with pytest.raises(Overloaded, match="storage quota exceeded"):
+        await streams.create(replace(command, body=b"more than ten bytes"))
 
 
-def test_delete_in_flight_frees_quota_for_later_write() -> None:
-    async def main() -> None:
-        world = await start_node()
-        streams = quota_service(world)
-        await streams.create(replace(create("old"), owner=OWNER, body=b"1234567890"))
-        streams.delete(Delete("old"))
-        await streams.create(replace(create("new"), owner=OWNER, body=b"abcdefghij"))
-        assert await content(world, "new") == b"abcdefghij"
-
-    simulate(main)
+async def test_delete_in_flight_frees_quota_for_later_write() -> None:
+    world = await start_node()
+    streams = quota_service(world)
+    await streams.create(replace(create("old"), owner=OWNER, body=b"1234567890"))
+    streams.delete(Delete("old"))
+    await streams.create(replace(create("new"), owner=OWNER, body=b"abcdefghij"))
+    assert await content(world, "new") == b"abcdefghij"
 
 
-def test_changed_quota_applies_to_existing_stream() -> None:
-    async def main() -> None:
-        world = await start_node()
-        await quota_service(world).create(replace(create("s"), owner=OWNER))
-        raised = quota_service(world, POLICY + "\n[limits]\nstored-bytes = 100\n")
-        assert isinstance(await raised.append(append("s", bytes(100))), Appended)
-
-    simulate(main)
+async def test_changed_quota_applies_to_existing_stream() -> None:
+    world = await start_node()
+    await quota_service(world).create(replace(create("s"), owner=OWNER))
+    raised = quota_service(world, POLICY + "\n[limits]\nstored-bytes = 100\n")
+    assert isinstance(await raised.append(append("s", bytes(100))), Appended)
 
 
-def test_producer_state_counts_toward_quota() -> None:
-    async def main() -> None:
-        world = await start_node()
-        streams = quota_service(world, POLICY + "\n[limits]\nstored-bytes = 133\n")
-        await streams.create(replace(create("s"), owner=OWNER))
+async def test_producer_state_counts_toward_quota() -> None:
+    world = await start_node()
+    streams = quota_service(world, POLICY + "\n[limits]\nstored-bytes = 133\n")
+    await streams.create(replace(create("s"), owner=OWNER))
 
-        async def produce(producer_id: str, seq: int) -> Appended:
-            outcome = await streams.append(replace(append("s"), producer=Producer(producer_id, 0, seq)))
-            assert isinstance(outcome, Appended)
-            return outcome
+    async def produce(producer_id: str, seq: int) -> Appended:
+        outcome = await streams.append(replace(append("s"), producer=Producer(producer_id, 0, seq)))
+        assert isinstance(outcome, Appended)
+        return outcome
 
-        await produce("a", 0)
-        await produce("b", 0)
-        with pytest.raises(Overloaded, match="uses 132 of 133 bytes"):
-            await produce("c", 0)
-        await produce("a", 1)
-        assert (await produce("a", 1)).duplicate, "a retry needs no quota"
-        await streams.delete(Delete("s"))
-        assert world.driver.group.view.usage(OWNER) == OwnerUsage(0, 0)
-
-    simulate(main)
+    await produce("a", 0)
+    await produce("b", 0)
+    with pytest.raises(Overloaded, match="uses 132 of 133 bytes"):
+        await produce("c", 0)
+    await produce("a", 1)
+    assert (await produce("a", 1)).duplicate, "a retry needs no quota"
+    await streams.delete(Delete("s"))
+    assert world.driver.group.view.usage(OWNER) == OwnerUsage(0, 0)
 
 
-def test_exceeded_quota_returns_http_429() -> None:
-    async def main() -> None:
-        server = await start_authenticated_app(QUOTA_POLICY)
-        claims = {"sub": "me"}
-        text = "\ncontent-type: text/plain\n\n"
-        assert (await server.request(f"PUT /v1/stream/a{text}1234567890", "all:*", **claims)).status == 201
-        for request in (f"POST /v1/stream/a{text}x", f"PUT /v1/stream/b{text}"):
-            response = await server.request(request, "all:*", **claims)
-            assert (response.status, response.header(b"retry-after")) == (429, b"60")
-
-    simulate(main)
+async def test_exceeded_quota_returns_http_429() -> None:
+    server = await start_authenticated_app(QUOTA_POLICY)
+    claims = {"sub": "me"}
+    text = "\ncontent-type: text/plain\n\n"
+    assert (await server.request(f"PUT /v1/stream/a{text}1234567890", "all:*", **claims)).status == 201
+    for request in (f"POST /v1/stream/a{text}x", f"PUT /v1/stream/b{text}"):
+        response = await server.request(request, "all:*", **claims)
+        assert (response.status, response.header(b"retry-after")) == (429, b"60")
 
 
-@async_test
+@pytest.mark.loop("asyncio")
 async def test_in_flight_writes_count_toward_quota() -> None:
     async with grpc_node(authenticator=make_authenticator()) as server:
         call = server.stub.Write(metadata=auth_metadata())
@@ -251,36 +229,30 @@ async def test_in_flight_writes_count_toward_quota() -> None:
         call.cancel()
 
 
-def test_write_over_quota_is_not_replicated() -> None:
-    async def main() -> None:
-        world = await start_node()
-        streams, group = quota_service(world), world.driver.group
-        await streams.create(replace(create("s"), owner=OWNER, body=b"1234567890"))
-        with mock.patch.object(type(group), "propose", side_effect=AssertionError("proposed")):
-            for write in (streams.append(append("s")), streams.create(replace(create("t"), owner=OWNER))):
-                with pytest.raises(Overloaded, match="uses 10 of 10 bytes"):
-                    await write
-
-    simulate(main)
-
-
-def test_quota_freed_before_read_barrier_admits_writes_in_order() -> None:
-    async def main() -> None:
-        world = await start_node()
-        streams = quota_service(world)
-        await streams.create(replace(create("old"), owner=OWNER, body=b"123456789"))
-        await streams.create(replace(create("s"), owner=OWNER))
-        caught_up = asyncio.Event()
-
-        async def lagging_lookup(_: str) -> None:
-            await caught_up.wait()
-
-        with mock.patch.object(streams.expiry, "lookup", lagging_lookup):
-            writes = [streams.append(append("s", body)) for body in (b"too large", b"!")]
-            await quota_service(world).delete(Delete("old"))
-            caught_up.set()
-            for write in writes:
+async def test_write_over_quota_is_not_replicated() -> None:
+    world = await start_node()
+    streams, group = quota_service(world), world.driver.group
+    await streams.create(replace(create("s"), owner=OWNER, body=b"1234567890"))
+    with mock.patch.object(type(group), "propose", side_effect=AssertionError("proposed")):
+        for write in (streams.append(append("s")), streams.create(replace(create("t"), owner=OWNER))):
+            with pytest.raises(Overloaded, match="uses 10 of 10 bytes"):
                 await write
-        assert await content(world, "s") == b"too large!"
 
-    simulate(main)
+
+async def test_quota_freed_before_read_barrier_admits_writes_in_order() -> None:
+    world = await start_node()
+    streams = quota_service(world)
+    await streams.create(replace(create("old"), owner=OWNER, body=b"123456789"))
+    await streams.create(replace(create("s"), owner=OWNER))
+    caught_up = asyncio.Event()
+
+    async def lagging_lookup(_: str) -> None:
+        await caught_up.wait()
+
+    with mock.patch.object(streams.expiry, "lookup", lagging_lookup):
+        writes = [streams.append(append("s", body)) for body in (b"too large", b"!")]
+        await quota_service(world).delete(Delete("old"))
+        caught_up.set()
+        for write in writes:
+            await write
+    assert await content(world, "s") == b"too large!"

@@ -1,7 +1,8 @@
 """A shard that lost its latest commands in an unsafe recovery reconciles with the other shards."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 from msgspec.structs import replace
@@ -17,7 +18,9 @@ from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, NotFound
 from durable_streams_cluster.streams.recovery import recover_group
 from tests.support.sharded import Deployment, running_shards
-from tests.support.virtual_time_node import StallingKv, append, create, simulate
+from tests.support.virtual_time_node import StallingKv, append, create
+
+pytestmark = pytest.mark.loop("virtual")
 
 SETTLE_S = 15
 """Virtual time in which the shards reconnect, reconcile, and audit their pins."""
@@ -73,17 +76,15 @@ class Scene:
         await self.deployment.restart(shard)
 
 
-def run(test: Callable[[Scene], Awaitable[None]]) -> None:
-    async def main() -> None:
-        async with running_shards(3) as deployment:
-            await test(Scene(deployment))
-
-    simulate(main)
+@asynccontextmanager
+async def running_scene() -> AsyncIterator[Scene]:
+    async with running_shards(3) as deployment:
+        yield Scene(deployment)
 
 
 @pytest.mark.parametrize("recover_all", [False, True])
-def test_restores_lost_pins(recover_all: bool) -> None:
-    async def test(scene: Scene) -> None:
+async def test_restores_lost_pins(recover_all: bool) -> None:
+    async with running_scene() as scene:
         source = await scene.create(0, "source", b"a")
         survivor = scene.copy_store(0)
         forks = [await scene.create(1 + number % 2, f"fork{number}", b"b", source) for number in range(7)]
@@ -101,11 +102,9 @@ def test_restores_lost_pins(recover_all: bool) -> None:
         await scene.delete(inner)
         assert await scene.is_dropped(source)
 
-    run(test)
 
-
-def test_keeps_source_until_every_shard_has_answered() -> None:
-    async def test(scene: Scene) -> None:
+async def test_keeps_source_until_every_shard_has_answered() -> None:
+    async with running_scene() as scene:
         source = scene.deployment.path_on(0, "source")
         await scene.owner(source).create(replace(create(source, ttl_s=5), body=b"a"))
         survivor = scene.copy_store(0)
@@ -120,11 +119,9 @@ def test_keeps_source_until_every_shard_has_answered() -> None:
         await asyncio.sleep(SETTLE_S)
         assert await scene.read(fork) == b"a"
 
-    run(test)
 
-
-def test_pins_source_of_fork_whose_deletion_was_lost() -> None:
-    async def test(scene: Scene) -> None:
+async def test_pins_source_of_fork_whose_deletion_was_lost() -> None:
+    async with running_scene() as scene:
         source = await scene.create(0, "source", b"a")
         fork = await scene.create(1, "fork", b"b", source)
         survivor = scene.copy_store(1)
@@ -134,11 +131,9 @@ def test_pins_source_of_fork_whose_deletion_was_lost() -> None:
         await scene.delete(source)
         assert await scene.read(fork) == b"ab"
 
-    run(test)
 
-
-def test_drops_audited_pins_of_lost_forks() -> None:
-    async def test(scene: Scene) -> None:
+async def test_drops_audited_pins_of_lost_forks() -> None:
+    async with running_scene() as scene:
         source = await scene.create(0, "source", b"a")
         survivor = scene.copy_store(1)
         for number in range(5):
@@ -150,11 +145,9 @@ def test_drops_audited_pins_of_lost_forks() -> None:
         await asyncio.sleep(SETTLE_S)
         assert await scene.is_dropped(source)
 
-    run(test)
 
-
-def test_drops_audited_pin_whose_unpin_was_lost() -> None:
-    async def test(scene: Scene) -> None:
+async def test_drops_audited_pin_whose_unpin_was_lost() -> None:
+    async with running_scene() as scene:
         source = await scene.create(0, "source", b"a")
         fork = await scene.create(1, "fork", b"b", source)
         await scene.delete(source)
@@ -165,12 +158,10 @@ def test_drops_audited_pin_whose_unpin_was_lost() -> None:
         await asyncio.sleep(SETTLE_S)
         assert await scene.is_dropped(source)
 
-    run(test)
-
 
 @pytest.mark.parametrize("is_source_lost", [False, True])
-def test_lost_inherited_range_is_gone_even_if_new_data_replaces_it(is_source_lost: bool) -> None:
-    async def test(scene: Scene) -> None:
+async def test_lost_inherited_range_is_gone_even_if_new_data_replaces_it(is_source_lost: bool) -> None:
+    async with running_scene() as scene:
         empty = scene.copy_store(0)
         source = await scene.create(0, "source", b"a")
         survivor = empty if is_source_lost else scene.copy_store(0)
@@ -189,11 +180,9 @@ def test_lost_inherited_range_is_gone_even_if_new_data_replaces_it(is_source_los
         await scene.delete(fork)
         assert await scene.is_dropped(source)
 
-    run(test)
 
-
-def test_new_offsets_are_above_those_that_a_lost_fork_inherited() -> None:
-    async def test(scene: Scene) -> None:
+async def test_new_offsets_are_above_those_that_a_lost_fork_inherited() -> None:
+    async with running_scene() as scene:
         await scene.recover(0, scene.copy_store(0), jitter=MAX_LOST_GENERATIONS - 1)
         await asyncio.sleep(SETTLE_S)
         path = await scene.create(1, "stream", b"")
@@ -207,5 +196,3 @@ def test_new_offsets_are_above_those_that_a_lost_fork_inherited() -> None:
         assert isinstance(appended, Appended)
         assert appended.next_offset.generation > lost.next_offset.generation
         assert isinstance(await scene.owner(path).read(path, lost.next_offset), OffsetGone)
-
-    run(test)

@@ -29,6 +29,8 @@ from tests.support.virtual_time_node import (
     stream_exists,
 )
 
+pytestmark = pytest.mark.loop("virtual")
+
 
 async def with_policies(text: str, world: World | None = None) -> World:
     """Return a node that uses the prefix policies in ``text``."""
@@ -57,86 +59,74 @@ def count_records(world: World) -> int:
     return sum(key[19:20] == b"R" for key, _ in world.kv.scan(ColumnFamily.DATA, b"S", b"T"))
 
 
-def test_prefix_policy_sets_default_ttl_and_size_limit() -> None:
-    async def main() -> None:
-        world = await with_policies("tmp/ ttl=60s max-bytes=10")
-        created = await world.streams.create(create("tmp/a"))
-        assert isinstance(created, Created)
-        assert created.ttl_s == 60
-        repeated = await world.streams.create(create("tmp/a"))
-        assert isinstance(repeated, Created), "the request is identical"
-        explicit = await world.streams.create(create("tmp/b", ttl_s=5))
-        other = await world.streams.create(create("keep/a"))
-        assert isinstance(explicit, Created)
-        assert isinstance(other, Created)
-        assert (explicit.ttl_s, other.ttl_s) == (5, None)
-        assert await world.streams.append(append("tmp/b", b"x" * 11)) == StreamFull(10)
-        await asyncio.sleep(61)
-        assert not await stream_exists(world, "tmp/a")
-        assert await stream_exists(world, "keep/a")
-
-    simulate(main)
+async def test_prefix_policy_sets_default_ttl_and_size_limit() -> None:
+    world = await with_policies("tmp/ ttl=60s max-bytes=10")
+    created = await world.streams.create(create("tmp/a"))
+    assert isinstance(created, Created)
+    assert created.ttl_s == 60
+    repeated = await world.streams.create(create("tmp/a"))
+    assert isinstance(repeated, Created), "the request is identical"
+    explicit = await world.streams.create(create("tmp/b", ttl_s=5))
+    other = await world.streams.create(create("keep/a"))
+    assert isinstance(explicit, Created)
+    assert isinstance(other, Created)
+    assert (explicit.ttl_s, other.ttl_s) == (5, None)
+    assert await world.streams.append(append("tmp/b", b"x" * 11)) == StreamFull(10)
+    await asyncio.sleep(61)
+    assert not await stream_exists(world, "tmp/a")
+    assert await stream_exists(world, "keep/a")
 
 
-def test_trims_by_size_and_reads_from_new_head() -> None:
-    async def main() -> None:
-        world = await with_policies("logs/ retain-bytes=100")
-        await world.streams.create(create("logs/a"))
-        ends = []
-        for number in range(30):
-            outcome = await world.streams.append(append("logs/a", b"%010d" % number))
-            assert isinstance(outcome, Appended)
-            ends.append(outcome.next_offset)
-        await world.streams.retention.run_round()
-        assert await head_position(world, "logs/a") == 200
-        assert count_records(world) == 10
-        page = await world.streams.read("logs/a", OffsetSentinel.START)
-        assert isinstance(page, Page)
-        assert (page.start, page.bodies[0]) == (ends[19], b"%010d" % 20)
-        assert await world.streams.read("logs/a", ends[19]) == page
-        for trimmed_offset in (START, ends[0], ends[18]):
-            assert await world.streams.read("logs/a", trimmed_offset) == OffsetGone(ends[19])
-
-    simulate(main)
+async def test_trims_by_size_and_reads_from_new_head() -> None:
+    world = await with_policies("logs/ retain-bytes=100")
+    await world.streams.create(create("logs/a"))
+    ends = []
+    for number in range(30):
+        outcome = await world.streams.append(append("logs/a", b"%010d" % number))
+        assert isinstance(outcome, Appended)
+        ends.append(outcome.next_offset)
+    await world.streams.retention.run_round()
+    assert await head_position(world, "logs/a") == 200
+    assert count_records(world) == 10
+    page = await world.streams.read("logs/a", OffsetSentinel.START)
+    assert isinstance(page, Page)
+    assert (page.start, page.bodies[0]) == (ends[19], b"%010d" % 20)
+    assert await world.streams.read("logs/a", ends[19]) == page
+    for trimmed_offset in (START, ends[0], ends[18]):
+        assert await world.streams.read("logs/a", trimmed_offset) == OffsetGone(ends[19])
 
 
-def test_scan_trims_streams_that_predate_the_policy() -> None:
-    async def main() -> None:
-        world = await start_node()
-        for number in range(7):
-            await world.streams.create(create(f"logs/{number}"))
-            for _ in range(4):
-                await world.streams.append(append(f"logs/{number}", b"0123456789"))
-        await world.streams.create(create("other"))
-        await world.streams.append(append("other", b"x" * 100))
-        await with_policies("logs/ retain-bytes=10, logs/6 retain-bytes=20, absent/ retain-age=1s", world)
-        original, scan.STREAMS_PER_ROUND = scan.STREAMS_PER_ROUND, 3
-        try:
-            for _ in range(6):
-                await world.streams.retention.run_round()
-        finally:
-            scan.STREAMS_PER_ROUND = original
-        assert [await head_position(world, f"logs/{number}") for number in range(7)] == [30] * 6 + [20]
-        assert await head_position(world, "other") == 0
-
-    simulate(main)
+async def test_scan_trims_streams_that_predate_the_policy() -> None:
+    world = await start_node()
+    for number in range(7):
+        await world.streams.create(create(f"logs/{number}"))
+        for _ in range(4):
+            await world.streams.append(append(f"logs/{number}", b"0123456789"))
+    await world.streams.create(create("other"))
+    await world.streams.append(append("other", b"x" * 100))
+    await with_policies("logs/ retain-bytes=10, logs/6 retain-bytes=20, absent/ retain-age=1s", world)
+    original, scan.STREAMS_PER_ROUND = scan.STREAMS_PER_ROUND, 3
+    try:
+        for _ in range(6):
+            await world.streams.retention.run_round()
+    finally:
+        scan.STREAMS_PER_ROUND = original
+    assert [await head_position(world, f"logs/{number}") for number in range(7)] == [30] * 6 + [20]
+    assert await head_position(world, "other") == 0
 
 
-def test_trims_by_age() -> None:
-    async def main() -> None:
-        world = await with_policies("logs/ retain-age=60s")
-        await world.streams.create(create("logs/a"))
-        for number in range(100):
-            await world.streams.append(append("logs/a", b"%02d" % number))
-            await asyncio.sleep(1)
-        await world.streams.retention.run_round()
-        retained = await content(world, "logs/a")
-        assert retained == b"".join(b"%02d" % number for number in range(40, 100))
-        await asyncio.sleep(100)
-        await world.streams.retention.run_round()
-        assert await content(world, "logs/a") == b""
-
-    simulate(main)
+async def test_trims_by_age() -> None:
+    world = await with_policies("logs/ retain-age=60s")
+    await world.streams.create(create("logs/a"))
+    for number in range(100):
+        await world.streams.append(append("logs/a", b"%02d" % number))
+        await asyncio.sleep(1)
+    await world.streams.retention.run_round()
+    retained = await content(world, "logs/a")
+    assert retained == b"".join(b"%02d" % number for number in range(40, 100))
+    await asyncio.sleep(100)
+    await world.streams.retention.run_round()
+    assert await content(world, "logs/a") == b""
 
 
 def test_idle_node_trims_by_age_across_restarts() -> None:
@@ -176,197 +166,164 @@ class LookupCounter:
         self.loop_iterations += 1
 
 
-def test_age_search_uses_few_lookups_and_yields_after_each(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_age_search_uses_few_lookups_and_yields_after_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each lookup reads a whole append, which can be 16 MiB."""
-
-    async def main() -> None:
-        world = await with_policies("logs/ retain-age=100s")
-        await world.streams.create(create("logs/empty"))
-        await world.streams.create(create("logs/a"))
-        for number in range(64):
-            await world.streams.append(append("logs/a", b"%02d" % number))
-            await asyncio.sleep(1)
-        counter = LookupCounter(world, monkeypatch)
-        for _ in range(10):
-            await world.streams.retention.run_round()
-        assert counter.lookups == 1, "the time of the oldest append is cached"
-        await asyncio.sleep(37)
-        await world.streams.retention.run_round()
-        assert await head_position(world, "logs/a") == 2
-        assert counter.lookups <= 10
-        await world.streams.retention.run_round()
-        lookups = counter.lookups
+    world = await with_policies("logs/ retain-age=100s")
+    await world.streams.create(create("logs/empty"))
+    await world.streams.create(create("logs/a"))
+    for number in range(64):
+        await world.streams.append(append("logs/a", b"%02d" % number))
         await asyncio.sleep(1)
+    counter = LookupCounter(world, monkeypatch)
+    for _ in range(10):
         await world.streams.retention.run_round()
-        assert await head_position(world, "logs/a") == 4
-        assert counter.lookups <= lookups + 8, "only one append is due for trimming"
+    assert counter.lookups == 1, "the time of the oldest append is cached"
+    await asyncio.sleep(37)
+    await world.streams.retention.run_round()
+    assert await head_position(world, "logs/a") == 2
+    assert counter.lookups <= 10
+    await world.streams.retention.run_round()
+    lookups = counter.lookups
+    await asyncio.sleep(1)
+    await world.streams.retention.run_round()
+    assert await head_position(world, "logs/a") == 4
+    assert counter.lookups <= lookups + 8, "only one append is due for trimming"
 
-    simulate(main)
 
-
-def test_age_search_tolerates_concurrent_delete(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        world = await with_policies("logs/ retain-age=1s")
+async def test_age_search_tolerates_concurrent_delete(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await with_policies("logs/ retain-age=1s")
+    await world.streams.create(create("logs/a"))
+    for number in range(64):
+        await world.streams.append(append("logs/a", b"%02d" % number))
+    await asyncio.sleep(2)
+    LookupCounter(world, monkeypatch)
+    for iterations in range(8):
+        trimming = asyncio.ensure_future(world.streams.retention.run_round())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await world.streams.delete(Delete("logs/a"))
+        await trimming
         await world.streams.create(create("logs/a"))
         for number in range(64):
             await world.streams.append(append("logs/a", b"%02d" % number))
         await asyncio.sleep(2)
-        LookupCounter(world, monkeypatch)
-        for iterations in range(8):
-            trimming = asyncio.ensure_future(world.streams.retention.run_round())
-            for _ in range(iterations):
-                await asyncio.sleep(0)
-            await world.streams.delete(Delete("logs/a"))
-            await trimming
-            await world.streams.create(create("logs/a"))
-            for number in range(64):
-                await world.streams.append(append("logs/a", b"%02d" % number))
-            await asyncio.sleep(2)
-
-    simulate(main)
 
 
-def test_age_search_tolerates_concurrent_soft_delete() -> None:
+async def test_age_search_tolerates_concurrent_soft_delete() -> None:
     """The soft delete frees the records that no fork needs, while the stream's metadata remains."""
-
-    async def main() -> None:
-        world = await with_policies("logs/ retain-age=1s")
-        for iterations in range(8):
-            path = f"logs/{iterations}"
-            await world.streams.create(create(path))
-            await world.streams.create(create(f"fork/{iterations}", fork=Fork(path, START, 0)))
-            for number in range(64):
-                await world.streams.append(append(path, b"%02d" % number))
-            await asyncio.sleep(2)
-            trimming = asyncio.ensure_future(world.streams.retention.run_round())
-            for _ in range(iterations):
-                await asyncio.sleep(0)
-            await world.streams.delete(Delete(path))
-            await trimming
-        assert count_records(world) == 0
-
-    simulate(main)
+    world = await with_policies("logs/ retain-age=1s")
+    for iterations in range(8):
+        path = f"logs/{iterations}"
+        await world.streams.create(create(path))
+        await world.streams.create(create(f"fork/{iterations}", fork=Fork(path, START, 0)))
+        for number in range(64):
+            await world.streams.append(append(path, b"%02d" % number))
+        await asyncio.sleep(2)
+        trimming = asyncio.ensure_future(world.streams.retention.run_round())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await world.streams.delete(Delete(path))
+        await trimming
+    assert count_records(world) == 0
 
 
-def test_queues_only_oversized_streams() -> None:
-    async def main() -> None:
-        world = await with_policies("logs/ retain-bytes=100")
-        for number in range(20):
-            await world.streams.create(create(f"logs/{number}"))
-            await world.streams.append(append(f"logs/{number}", b"x" * 110))
-            await world.streams.append(append(f"logs/absent-{number}", b"x" * 110))
-        assert not world.streams.retention._trim_queue
-        await world.streams.append(append("logs/3", b"x"))
-        assert list(world.streams.retention._trim_queue) == ["logs/3"]
-
-    simulate(main)
+async def test_queues_only_oversized_streams() -> None:
+    world = await with_policies("logs/ retain-bytes=100")
+    for number in range(20):
+        await world.streams.create(create(f"logs/{number}"))
+        await world.streams.append(append(f"logs/{number}", b"x" * 110))
+        await world.streams.append(append(f"logs/absent-{number}", b"x" * 110))
+    assert not world.streams.retention._trim_queue
+    await world.streams.append(append("logs/3", b"x"))
+    assert list(world.streams.retention._trim_queue) == ["logs/3"]
 
 
-def test_follower_queues_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follower_queues_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower never trims, so it would never drain the queue."""
-
-    async def main() -> None:
-        world = await with_policies("logs/ retain-bytes=100")
-        await world.streams.create(create("logs/a"))
-        for size in (110, 1):
-            await world.streams.append(append("logs/a", bytes(size)))
-        assert world.streams.retention._trim_queue
-        world.streams.retention._trim_queue.clear()
-        monkeypatch.setattr(Replica, "is_active_leader", False)
-        world.streams.retention.on_append("logs/a")
-        assert not world.streams.retention._trim_queue
-
-    simulate(main)
+    world = await with_policies("logs/ retain-bytes=100")
+    await world.streams.create(create("logs/a"))
+    for size in (110, 1):
+        await world.streams.append(append("logs/a", bytes(size)))
+    assert world.streams.retention._trim_queue
+    world.streams.retention._trim_queue.clear()
+    monkeypatch.setattr(Replica, "is_active_leader", False)
+    world.streams.retention.on_append("logs/a")
+    assert not world.streams.retention._trim_queue
 
 
-def test_trim_does_not_affect_recreated_stream() -> None:
-    async def main() -> None:
-        world = await with_policies("logs/ retain-bytes=10")
-        for _ in range(2):
-            await world.streams.create(create("logs/a"))
-            for _ in range(5):
-                await world.streams.append(append("logs/a", b"0123456789"))
-            trimming = asyncio.ensure_future(world.streams.retention.run_round())
-            deleting = asyncio.ensure_future(world.streams.delete(Delete("logs/a")))
-            creating = asyncio.ensure_future(world.streams.create(create("logs/a")))
-            await asyncio.gather(trimming, deleting, creating)
-            assert await head_position(world, "logs/a") == 0
-            await world.streams.delete(Delete("logs/a"))
-
-    simulate(main)
-
-
-def test_retries_trim_after_overload() -> None:
-    async def main() -> None:
-        world = await with_policies(
-            "logs/ retain-bytes=10", await start_node(limits=replace(Limits(), max_pending_proposals=1))
-        )
+async def test_trim_does_not_affect_recreated_stream() -> None:
+    world = await with_policies("logs/ retain-bytes=10")
+    for _ in range(2):
         await world.streams.create(create("logs/a"))
         for _ in range(5):
             await world.streams.append(append("logs/a", b"0123456789"))
-        world.disk.hold = True
-        waiting = asyncio.ensure_future(world.streams.create(create("b")))
-        await asyncio.sleep(0)
-        await world.streams.retention.run_round()
-        world.disk.release()
-        await waiting
+        trimming = asyncio.ensure_future(world.streams.retention.run_round())
+        deleting = asyncio.ensure_future(world.streams.delete(Delete("logs/a")))
+        creating = asyncio.ensure_future(world.streams.create(create("logs/a")))
+        await asyncio.gather(trimming, deleting, creating)
         assert await head_position(world, "logs/a") == 0
-        await world.streams.retention.run_round()
-        assert await head_position(world, "logs/a") == 40
-
-    simulate(main)
+        await world.streams.delete(Delete("logs/a"))
 
 
-def test_does_nothing_without_retention_policy() -> None:
-    async def main() -> None:
-        world = await with_policies("tmp/ ttl=5s")
-        idle = RetentionManager(world.driver.group, parse_policies("tmp/ ttl=5s"), world.streams.inherited)
-        idle.on_append("tmp/a")
-        await idle.run_round()
-        assert not idle._trim_queue
-
-    simulate(main)
-
-
-def test_list_is_sorted_and_omits_deleted_and_expired_streams() -> None:
-    async def main() -> None:
-        world = await start_node()
-        for path in ("b", "a/2", "a", "a/10", "a.b", "ä", "z/x", "gone", "due"):
-            await world.streams.create(create(path, ttl_s=5 if path == "due" else None))
-        await world.streams.delete(Delete("gone"))
-        await world.streams.append(append("a/2", b"xy"))
-        await asyncio.sleep(6)
-        all_streams = (await world.streams.list_streams("", "", 100)).streams
-        assert [info.path for info in all_streams] == ["a", "a.b", "a/10", "a/2", "b", "z/x", "ä"]
-        assert [info.path for info in (await world.streams.list_streams("a/", "", 100)).streams] == ["a/10", "a/2"]
-        assert [info.path for info in (await world.streams.list_streams("a", "a", 100)).streams] == [
-            "a.b",
-            "a/10",
-            "a/2",
-        ]
-        assert [info.path for info in (await world.streams.list_streams("a", "a.b", 1)).streams] == ["a/10"]
-        assert (await world.streams.list_streams("a", "b", 5)).streams == []
-        assert (await world.streams.list_streams("nothing", "", 5)).streams == []
-        paged, after = [], ""
-        while page := (await world.streams.list_streams("", after, 2)).streams:
-            paged += page
-            after = page[-1].path
-        assert paged == all_streams
-        listed = all_streams[3]
-        assert (all_streams[2].next_offset, all_streams[2].size_bytes, listed.size_bytes) == (START, 0, 2)
-        assert listed.next_offset.position == 2
-
-    simulate(main)
+async def test_retries_trim_after_overload() -> None:
+    world = await with_policies(
+        "logs/ retain-bytes=10", await start_node(limits=replace(Limits(), max_pending_proposals=1))
+    )
+    await world.streams.create(create("logs/a"))
+    for _ in range(5):
+        await world.streams.append(append("logs/a", b"0123456789"))
+    world.disk.hold = True
+    waiting = asyncio.ensure_future(world.streams.create(create("b")))
+    await asyncio.sleep(0)
+    await world.streams.retention.run_round()
+    world.disk.release()
+    await waiting
+    assert await head_position(world, "logs/a") == 0
+    await world.streams.retention.run_round()
+    assert await head_position(world, "logs/a") == 40
 
 
-def test_list_continues_past_many_expired_streams() -> None:
-    async def main() -> None:
-        world = await start_node()
-        for number in range(350):
-            await world.streams.create(create(f"s/{number:04d}", ttl_s=5 if number < 330 else None))
-        await asyncio.sleep(6)
-        assert [info.path for info in (await world.streams.list_streams("s/", "", 10)).streams] == [
-            f"s/{number:04d}" for number in range(330, 340)
-        ]
+async def test_does_nothing_without_retention_policy() -> None:
+    world = await with_policies("tmp/ ttl=5s")
+    idle = RetentionManager(world.driver.group, parse_policies("tmp/ ttl=5s"), world.streams.inherited)
+    idle.on_append("tmp/a")
+    await idle.run_round()
+    assert not idle._trim_queue
 
-    simulate(main)
+
+async def test_list_is_sorted_and_omits_deleted_and_expired_streams() -> None:
+    world = await start_node()
+    for path in ("b", "a/2", "a", "a/10", "a.b", "ä", "z/x", "gone", "due"):
+        await world.streams.create(create(path, ttl_s=5 if path == "due" else None))
+    await world.streams.delete(Delete("gone"))
+    await world.streams.append(append("a/2", b"xy"))
+    await asyncio.sleep(6)
+    all_streams = (await world.streams.list_streams("", "", 100)).streams
+    assert [info.path for info in all_streams] == ["a", "a.b", "a/10", "a/2", "b", "z/x", "ä"]
+    assert [info.path for info in (await world.streams.list_streams("a/", "", 100)).streams] == ["a/10", "a/2"]
+    assert [info.path for info in (await world.streams.list_streams("a", "a", 100)).streams] == [
+        "a.b",
+        "a/10",
+        "a/2",
+    ]
+    assert [info.path for info in (await world.streams.list_streams("a", "a.b", 1)).streams] == ["a/10"]
+    assert (await world.streams.list_streams("a", "b", 5)).streams == []
+    assert (await world.streams.list_streams("nothing", "", 5)).streams == []
+    paged, after = [], ""
+    while page := (await world.streams.list_streams("", after, 2)).streams:
+        paged += page
+        after = page[-1].path
+    assert paged == all_streams
+    listed = all_streams[3]
+    assert (all_streams[2].next_offset, all_streams[2].size_bytes, listed.size_bytes) == (START, 0, 2)
+    assert listed.next_offset.position == 2
+
+
+async def test_list_continues_past_many_expired_streams() -> None:
+    world = await start_node()
+    for number in range(350):
+        await world.streams.create(create(f"s/{number:04d}", ttl_s=5 if number < 330 else None))
+    await asyncio.sleep(6)
+    assert [info.path for info in (await world.streams.list_streams("s/", "", 10)).streams] == [
+        f"s/{number:04d}" for number in range(330, 340)
+    ]

@@ -2,13 +2,17 @@
 
 import asyncio
 
+import pytest
+
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.scan import MAX_IN_FLIGHT
 from durable_streams_cluster.streams.commands import Command, Delete
-from tests.support.virtual_time_node import World, append, background_tasks, create, simulate, start_node
+from tests.support.virtual_time_node import World, append, background_tasks, create, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 STREAM_COUNT = 5 * MAX_IN_FLIGHT + 1
 
@@ -32,40 +36,34 @@ class ProposalSpy:
         self.in_flight -= 1
 
 
-def test_trimming_limits_in_flight_proposals() -> None:
-    async def main() -> None:
-        world = await start_node()
-        world.replace_streams(
-            LocalStreamService(
-                world.driver.group,
-                world.limits,
-                policies=parse_policies("logs/ retain-bytes=10"),
-                authenticator=None,
-                validators=(),
-                shards=SingleShardCalls(),
-            )
+async def test_trimming_limits_in_flight_proposals() -> None:
+    world = await start_node()
+    world.replace_streams(
+        LocalStreamService(
+            world.driver.group,
+            world.limits,
+            policies=parse_policies("logs/ retain-bytes=10"),
+            authenticator=None,
+            validators=(),
+            shards=SingleShardCalls(),
         )
-        for number in range(STREAM_COUNT):
-            await world.streams.create(create(f"logs/{number}"))
-            for _ in range(3):
-                await world.streams.append(append(f"logs/{number}", b"0123456789"))
-        spy = ProposalSpy(world)
-        await world.streams.retention.run_round()
-        assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)
+    )
+    for number in range(STREAM_COUNT):
+        await world.streams.create(create(f"logs/{number}"))
+        for _ in range(3):
+            await world.streams.append(append(f"logs/{number}", b"0123456789"))
+    spy = ProposalSpy(world)
+    await world.streams.retention.run_round()
+    assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)
 
-    simulate(main)
 
-
-def test_expiry_limits_in_flight_proposals() -> None:
-    async def main() -> None:
-        world = await start_node()
-        for number in range(STREAM_COUNT):
-            await world.streams.create(create(f"tmp/{number}", ttl_s=10))
-        await world.streams.create(create("gone", ttl_s=10))
-        await asyncio.sleep(11)
-        await world.streams.delete(Delete("gone"))
-        spy = ProposalSpy(world)
-        await background_tasks(world).expire_streams()
-        assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)
-
-    simulate(main)
+async def test_expiry_limits_in_flight_proposals() -> None:
+    world = await start_node()
+    for number in range(STREAM_COUNT):
+        await world.streams.create(create(f"tmp/{number}", ttl_s=10))
+    await world.streams.create(create("gone", ttl_s=10))
+    await asyncio.sleep(11)
+    await world.streams.delete(Delete("gone"))
+    spy = ProposalSpy(world)
+    await background_tasks(world).expire_streams()
+    assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)

@@ -19,6 +19,8 @@ from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound
 from tests.support.records import end_positions
 from tests.support.virtual_time_node import World, append, create, simulate, start_node
 
+pytestmark = pytest.mark.loop("virtual")
+
 JSON = "application/json"
 OPERATIONS = st.lists(st.sampled_from(["append", "append", "append", "fork", "trim", "compact"]), max_size=16)
 
@@ -178,38 +180,30 @@ async def start_with_appends(count: int) -> World:
     return world
 
 
-def test_tail_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tail_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(seeker, "MAX_TAIL_BYTES", 3)
-
-    async def main() -> None:
-        world = await start_with_appends(10)
-        page = await read_page(world, "s", Tail(8), max_bytes=2)
-        assert (page.content, page.up_to_date, page.at_start) == (b"78", False, False)
-
-    simulate(main)
+    world = await start_with_appends(10)
+    page = await read_page(world, "s", Tail(8), max_bytes=2)
+    assert (page.content, page.up_to_date, page.at_start) == (b"78", False, False)
 
 
 @pytest.mark.parametrize("change", ["trim", "trim past before", "delete"])
-def test_long_search_restarts_if_records_are_removed(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
+async def test_long_search_restarts_if_records_are_removed(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
     monkeypatch.setattr(seek, "SLICE_COST", 1)
-
-    async def main() -> None:
-        world = await start_with_appends(100)
-        ref, meta = lookup(world, "s")
-        reading = asyncio.ensure_future(world.streams.read("s", Tail(100, meta.offset_at(95))))
-        for _ in range(5):
-            await asyncio.sleep(0)
-        head = 92 if change == "trim" else 96
-        await world.driver.group.propose(Delete("s") if change == "delete" else Trim("s", ref.id, head), 0)
-        assert not reading.done(), "the search must yield to other tasks"
-        result = await reading
-        if change == "trim":
-            assert isinstance(result, Page)
-            assert (result.content, result.at_start) == (b"234", True)
-        else:
-            assert result == (NotFound() if change == "delete" else OffsetGone(meta.offset_at(head)))
-
-    simulate(main)
+    world = await start_with_appends(100)
+    ref, meta = lookup(world, "s")
+    reading = asyncio.ensure_future(world.streams.read("s", Tail(100, meta.offset_at(95))))
+    for _ in range(5):
+        await asyncio.sleep(0)
+    head = 92 if change == "trim" else 96
+    await world.driver.group.propose(Delete("s") if change == "delete" else Trim("s", ref.id, head), 0)
+    assert not reading.done(), "the search must yield to other tasks"
+    result = await reading
+    if change == "trim":
+        assert isinstance(result, Page)
+        assert (result.content, result.at_start) == (b"234", True)
+    else:
+        assert result == (NotFound() if change == "delete" else OffsetGone(meta.offset_at(head)))
 
 
 def test_counting_yields_within_a_large_json_append() -> None:
@@ -218,38 +212,29 @@ def test_counting_yields_within_a_large_json_append() -> None:
     assert counter.remaining == 8
 
 
-def test_backward_page_does_not_count_an_append_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.create(replace(create("s"), content_type=JSON))
-        for body in (b"1", b"[2,3,4,5]"):
-            await world.streams.append(Append("s", JSON, body, False, None, None))
-        monkeypatch.delattr(seek.MessageCounter, "count")
-        page = await read_page(world, "s", Tail(50, lookup(world, "s")[1].tail_offset), max_bytes=5)
-        assert (page.bodies, page.at_start) == ([b"[2,3,4,5]"], False)
-
-    simulate(main)
+async def test_backward_page_does_not_count_an_append_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await start_node()
+    await world.streams.create(replace(create("s"), content_type=JSON))
+    for body in (b"1", b"[2,3,4,5]"):
+        await world.streams.append(Append("s", JSON, body, False, None, None))
+    monkeypatch.delattr(seek.MessageCounter, "count")
+    page = await read_page(world, "s", Tail(50, lookup(world, "s")[1].tail_offset), max_bytes=5)
+    assert (page.bodies, page.at_start) == ([b"[2,3,4,5]"], False)
 
 
-def test_listed_size_of_a_fork_counts_the_inherited_prefix_as_compacted() -> None:
-    async def main() -> None:
-        world = await start_with_appends(10)
-        command = Compact("s", lookup(world, "s")[0].id, 0, (CompactedRecord(8, b"7", 0),), 8, base_prefix_id=0)
-        await world.driver.group.propose(command, 0)
-        await world.streams.create(create("t", fork=Fork("s", None, 0)))
-        assert (await read_page(world, "t", OffsetSentinel.START)).content == b"789"
-        assert [row.size_bytes for row in (await world.streams.list_streams("", "", 10)).streams] == [3, 3]
-
-    simulate(main)
+async def test_listed_size_of_a_fork_counts_the_inherited_prefix_as_compacted() -> None:
+    world = await start_with_appends(10)
+    command = Compact("s", lookup(world, "s")[0].id, 0, (CompactedRecord(8, b"7", 0),), 8, base_prefix_id=0)
+    await world.driver.group.propose(command, 0)
+    await world.streams.create(create("t", fork=Fork("s", None, 0)))
+    assert (await read_page(world, "t", OffsetSentinel.START)).content == b"789"
+    assert [row.size_bytes for row in (await world.streams.list_streams("", "", 10)).streams] == [3, 3]
 
 
-def test_tail_reads_only_the_records_that_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        world = await start_with_appends(200)
-        decoded: list[int] = []
-        decode = codecs.decode_record
-        monkeypatch.setattr(codecs, "decode_record", lambda end, value: decoded.append(end) or decode(end, value))
-        await read_page(world, "s", Tail(3, lookup(world, "s")[1].offset_at(100)))
-        assert set(decoded) == {98, 99, 100}
-
-    simulate(main)
+async def test_tail_reads_only_the_records_that_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await start_with_appends(200)
+    decoded: list[int] = []
+    decode = codecs.decode_record
+    monkeypatch.setattr(codecs, "decode_record", lambda end, value: decoded.append(end) or decode(end, value))
+    await read_page(world, "s", Tail(3, lookup(world, "s")[1].offset_at(100)))
+    assert set(decoded) == {98, 99, 100}

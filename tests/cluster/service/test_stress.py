@@ -14,12 +14,16 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from random import Random
 
+import pytest
+
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
 from durable_streams_cluster.streams.commands import Delete
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import StallingKv, World, background_tasks, settle, simulate, start_node
+from tests.support.virtual_time_node import StallingKv, World, background_tasks, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 LIMITS = replace(
     Limits(),
@@ -258,37 +262,34 @@ async def delete_all_streams(world: World) -> None:
     assert {key[:1] for key, _ in world.kv.scan(ColumnFamily.DATA, b"", b"\xff")} == {b"G", b"O"}
 
 
-def test_no_lost_duplicated_or_phantom_appends_under_faults(seed: int) -> None:
-    async def main() -> None:
-        run = StressRun(Random(seed))
-        await run.run()
-        await run.finish()
-        world = run.world
-        assert not world.fatal
-        assert (
-            world.driver.admission.pending_writes,
-            world.driver.admission.inflight_bytes,
-            world.driver.replica.pending,
-        ) == (0, 0, 0)
-        assert not world.streams.watches.paths
-        assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
-        assert (world.streams._page_builds, world.app.live._renderer._in_flight, world.app._bodies._used_bytes) == (
-            {},
-            {},
-            0,
-        )
-        restarted = await start_node(world.kv, replace(LIMITS, max_read_bytes=10**6))
-        for path in (*STABLE_PATHS, *VOLATILE_PATHS):
-            exchange = asgi.parse(f"GET /v1/stream/{path}?offset=-1")
-            exchange.start(restarted.app)
-            await exchange.finish()
-            if path in STABLE_PATHS:
-                assert exchange.status == 200
-                check_appends(run, path, exchange.body.decode())
-                check_producer(run.producer_attempts[path], exchange.body.decode())
-                for tracked in run.reads:
-                    if tracked.path == path:
-                        check_read(run, tracked, exchange.body.decode())
-        await delete_all_streams(restarted)
-
-    simulate(main)
+async def test_no_lost_duplicated_or_phantom_appends_under_faults(seed: int) -> None:
+    run = StressRun(Random(seed))
+    await run.run()
+    await run.finish()
+    world = run.world
+    assert not world.fatal
+    assert (
+        world.driver.admission.pending_writes,
+        world.driver.admission.inflight_bytes,
+        world.driver.replica.pending,
+    ) == (0, 0, 0)
+    assert not world.streams.watches.paths
+    assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
+    assert (world.streams._page_builds, world.app.live._renderer._in_flight, world.app._bodies._used_bytes) == (
+        {},
+        {},
+        0,
+    )
+    restarted = await start_node(world.kv, replace(LIMITS, max_read_bytes=10**6))
+    for path in (*STABLE_PATHS, *VOLATILE_PATHS):
+        exchange = asgi.parse(f"GET /v1/stream/{path}?offset=-1")
+        exchange.start(restarted.app)
+        await exchange.finish()
+        if path in STABLE_PATHS:
+            assert exchange.status == 200
+            check_appends(run, path, exchange.body.decode())
+            check_producer(run.producer_attempts[path], exchange.body.decode())
+            for tracked in run.reads:
+                if tracked.path == path:
+                    check_read(run, tracked, exchange.body.decode())
+    await delete_all_streams(restarted)

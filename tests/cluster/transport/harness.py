@@ -6,9 +6,8 @@ import random
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any
 
 import uvloop
 
@@ -36,22 +35,6 @@ from tests.support.server_process import ROOT
 UNREACHABLE = Address("127.0.0.1", 1)
 TIMEOUT_S = 20.0
 """Upper bound on any wait. It only fails a hung test; no assertion depends on it."""
-
-
-Loop = Callable[[], asyncio.AbstractEventLoop]
-
-
-def run(test: Coroutine[Any, Any, None], loop: Loop = uvloop.new_event_loop) -> None:
-    """Run a test on uvloop, as nodes do, and assert that it leaks no tasks."""
-
-    async def run_and_check_leaks() -> None:
-        async with asyncio.timeout(2 * TIMEOUT_S):
-            await test
-        others = asyncio.all_tasks() - {asyncio.current_task()}
-        assert not others or not (await asyncio.wait(others, timeout=TIMEOUT_S))[1]
-
-    with asyncio.Runner(loop_factory=loop) as runner:
-        runner.run(run_and_check_leaks())
 
 
 class FirstInstanceOnly:
@@ -247,4 +230,4 @@ def peer_process(peer: Address, limits: dict[str, float]) -> Iterator[tuple[subp
 
 
 if __name__ == "__main__":
-    run(main(Address("127.0.0.1", int(sys.argv[1])), PeerLimits(**json.loads(sys.argv[2]))))
+    uvloop.run(main(Address("127.0.0.1", int(sys.argv[1])), PeerLimits(**json.loads(sys.argv[2]))))

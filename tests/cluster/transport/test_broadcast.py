@@ -10,8 +10,9 @@ import pytest
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.transport import broadcast
 from durable_streams_cluster.transport.broadcast import BROADCAST_PREFIX, Broadcaster
-from tests.cluster.transport.harness import Node, run
-from tests.support.virtual_time_node import simulate
+from tests.cluster.transport.harness import Node
+
+pytestmark = pytest.mark.loop("virtual")
 
 Messages = list[tuple[str, bytes]]
 
@@ -35,45 +36,38 @@ def collect_messages(node: Broadcaster) -> Messages:
     return received
 
 
-def test_delivers_once_to_all_subscribers_except_publisher() -> None:
-    async def main() -> None:
-        outbound, return_path, raft = FakeTransport(), FakeTransport(), list[bytes]()
-        one, other = Broadcaster(outbound.broadcast), Broadcaster(return_path.broadcast)
-        deliver = other.intercept(lambda _, __, payload: raft.append(payload))
-        outbound.receivers.append(lambda payload: deliver(NodeId("n1"), 1, payload))
-        publisher, echoed = object(), Messages()
-        one.subscribe(publisher, lambda topic, message: echoed.append((topic, message)))
-        local, remote = collect_messages(one), collect_messages(other)
-        for number in range(3):
-            one.publish(publisher, "a", b"%d" % number)
-        published = [("a", b"0"), ("a", b"1"), ("a", b"2")]
-        assert (echoed, local, remote) == ([], published, [])
-        await asyncio.sleep(1)
-        assert remote == published
-        assert len(outbound.sent) == 1, "messages published together must share a payload"
-        assert return_path.sent == [], "received messages must not be broadcast again"
-        deliver(NodeId("n1"), 1, b"raft message")
-        assert raft == [b"raft message"]
-        one.unsubscribe(publisher)
-        other.publish(object(), "a", b"x")
-        assert echoed == []
-
-    simulate(main)
+async def test_delivers_once_to_all_subscribers_except_publisher() -> None:
+    outbound, return_path, raft = FakeTransport(), FakeTransport(), list[bytes]()
+    one, other = Broadcaster(outbound.broadcast), Broadcaster(return_path.broadcast)
+    deliver = other.intercept(lambda _, __, payload: raft.append(payload))
+    outbound.receivers.append(lambda payload: deliver(NodeId("n1"), 1, payload))
+    publisher, echoed = object(), Messages()
+    one.subscribe(publisher, lambda topic, message: echoed.append((topic, message)))
+    local, remote = collect_messages(one), collect_messages(other)
+    for number in range(3):
+        one.publish(publisher, "a", b"%d" % number)
+    published = [("a", b"0"), ("a", b"1"), ("a", b"2")]
+    assert (echoed, local, remote) == ([], published, [])
+    await asyncio.sleep(1)
+    assert remote == published
+    assert len(outbound.sent) == 1, "messages published together must share a payload"
+    assert return_path.sent == [], "received messages must not be broadcast again"
+    deliver(NodeId("n1"), 1, b"raft message")
+    assert raft == [b"raft message"]
+    one.unsubscribe(publisher)
+    other.publish(object(), "a", b"x")
+    assert echoed == []
 
 
-def test_flushes_full_batch_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_flushes_full_batch_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(broadcast, "MAX_BATCH_BYTES", 50)
-
-    async def main() -> None:
-        outbound = FakeTransport()
-        node = Broadcaster(outbound.broadcast)
-        for _ in range(4):
-            node.publish(None, "a", b"12345")
-        assert len(outbound.sent) == 2
-        await asyncio.sleep(1)
-        assert len(outbound.sent) == 2
-
-    simulate(main)
+    outbound = FakeTransport()
+    node = Broadcaster(outbound.broadcast)
+    for _ in range(4):
+        node.publish(None, "a", b"12345")
+    assert len(outbound.sent) == 2
+    await asyncio.sleep(1)
+    assert len(outbound.sent) == 2
 
 
 def test_drops_malformed_broadcast(caplog: pytest.LogCaptureFixture) -> None:
@@ -87,17 +81,15 @@ def test_drops_malformed_broadcast(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.text.count("malformed broadcast") == 4
 
 
-def test_broadcast_reaches_connected_peers() -> None:
-    async def main() -> None:
-        one, two = Node("one", "two"), Node("two", "one")
-        async with AsyncExitStack() as stack:
-            for node in (one, two):
-                await node.transport.start()
-                stack.push_async_callback(node.transport.stop)
-            one.transport.broadcast(b"dropped")
-            one.dial(two)
-            await one.until(lambda: one.is_connected(two))
-            one.transport.broadcast(b"delivered")
-            await two.until(lambda: two.received[one.id] == [b"delivered"])
-
-    run(main())
+@pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
+async def test_broadcast_reaches_connected_peers() -> None:
+    one, two = Node("one", "two"), Node("two", "one")
+    async with AsyncExitStack() as stack:
+        for node in (one, two):
+            await node.transport.start()
+            stack.push_async_callback(node.transport.stop)
+        one.transport.broadcast(b"dropped")
+        one.dial(two)
+        await one.until(lambda: one.is_connected(two))
+        one.transport.broadcast(b"delivered")
+        await two.until(lambda: two.received[one.id] == [b"delivered"])

@@ -10,7 +10,9 @@ from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.transport import connection
 from durable_streams_cluster.transport.handshake import PeerIdentity
 from durable_streams_cluster.transport.peers import Lane
-from tests.cluster.transport.harness import Node, run, started
+from tests.cluster.transport.harness import Node, started
+
+pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 N2 = NodeId("n2")
 STALE_IP = "127.0.0.2"
@@ -29,62 +31,50 @@ def stale_dns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "connect", resolve_and_connect)
 
 
-def test_redials_restarted_peer_immediately() -> None:
+async def test_redials_restarted_peer_immediately() -> None:
     """In a rolling restart the peer may become the leader at once, and cannot commit until this node can reply."""
-
-    async def main() -> None:
-        one, stopped = Node("n1", "n2"), Node("n2")
-        one.backoff_expires = False
-        async with started(one):
-            async with started(stopped):
-                address = stopped.address
-            await one.until(lambda: len(one.backoffs) == len(Lane))
-            one.transport.update_address(N2, address)
-            await one.until(lambda: len(one.backoffs) == 2 * len(Lane))
-            two = Node("n2", cluster="", port=address.port)
-            async with started(two):
-                two.join_cluster(one)
-                await one.until(lambda: one.is_connected(two))
-
-    run(main())
+    one, stopped = Node("n1", "n2"), Node("n2")
+    one.backoff_expires = False
+    async with started(one):
+        async with started(stopped):
+            address = stopped.address
+        await one.until(lambda: len(one.backoffs) == len(Lane))
+        one.transport.update_address(N2, address)
+        await one.until(lambda: len(one.backoffs) == 2 * len(Lane))
+        two = Node("n2", cluster="", port=address.port)
+        async with started(two):
+            two.join_cluster(one)
+            await one.until(lambda: one.is_connected(two))
 
 
-def test_keeps_backoff_for_peer_that_closes_connections() -> None:
+async def test_keeps_backoff_for_peer_that_closes_connections() -> None:
     """Otherwise two nodes that close each other's connections would redial in a busy loop."""
-
-    async def main() -> None:
-        one = Node("n1", "n2")
-        one.backoff_expires = False
-        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server, started(one):
-            await one.until(lambda: len(one.backoffs) == len(Lane))
-            address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
-            one.transport.update_address(N2, address)
-            await one.until(lambda: len(one.backoffs) == 2 * len(Lane))
-            before = asyncio.all_tasks()
-            one.transport.add_discovered_peer(PeerIdentity("c1", N2, 1, str(address)))
-            assert asyncio.all_tasks() == before
-
-    run(main())
+    one = Node("n1", "n2")
+    one.backoff_expires = False
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server, started(one):
+        await one.until(lambda: len(one.backoffs) == len(Lane))
+        address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
+        one.transport.update_address(N2, address)
+        await one.until(lambda: len(one.backoffs) == 2 * len(Lane))
+        before = asyncio.all_tasks()
+        one.transport.add_discovered_peer(PeerIdentity("c1", N2, 1, str(address)))
+        assert asyncio.all_tasks() == before
 
 
 @pytest.mark.usefixtures("stale_dns")
-def test_dials_source_ip_of_peer_whose_name_is_stale() -> None:
+async def test_dials_source_ip_of_peer_whose_name_is_stale() -> None:
     """Regression: a restarted pod had no leader until its old IP address had expired from the DNS cache."""
-
-    async def main() -> None:
-        one, two = Node("n1"), Node("n2", cluster="")
-        one.backoff_expires = False
-        async with started(one, two):
-            address = Address(STALE_NAME, two.address.port)
-            one.transport.set_members({N2: address})
-            await one.until(lambda: len(one.backoffs) == len(Lane))
-            two.transport.join_cluster(PeerIdentity("c1", N2, 1, str(address)), {one.id: one.address})
-            await one.until(lambda: one.transport.is_connected(N2))
-            assert one.send(two, b"heartbeat")
-            await two.until(lambda: two.received[one.id] == [b"heartbeat"])
-            assert (one.transport.addresses, one.moved) == ({N2: address}, [])
-
-    run(main())
+    one, two = Node("n1"), Node("n2", cluster="")
+    one.backoff_expires = False
+    async with started(one, two):
+        address = Address(STALE_NAME, two.address.port)
+        one.transport.set_members({N2: address})
+        await one.until(lambda: len(one.backoffs) == len(Lane))
+        two.transport.join_cluster(PeerIdentity("c1", N2, 1, str(address)), {one.id: one.address})
+        await one.until(lambda: one.transport.is_connected(N2))
+        assert one.send(two, b"heartbeat")
+        await two.until(lambda: two.received[one.id] == [b"heartbeat"])
+        assert (one.transport.addresses, one.moved) == ({N2: address}, [])
 
 
 @pytest.mark.usefixtures("stale_dns")
@@ -95,15 +85,12 @@ def test_dials_source_ip_of_peer_whose_name_is_stale() -> None:
         pytest.param(STALE_NAME, "rejected: target: this node is n3", id="another node is at the source IP address"),
     ],
 )
-def test_source_ip_neither_overrides_configured_ip_nor_bypasses_handshake(host: str, error: str) -> None:
-    async def main() -> None:
-        one, two, three = Node("n1"), Node("n2", cluster=""), Node("n3")
-        async with started(one, two, three):
-            address = Address(host, three.address.port)
-            two.transport.join_cluster(PeerIdentity("c1", N2, 1, str(address)), {one.id: one.address})
-            await two.until(lambda: two.is_connected(one))
-            one.backoffs.clear()
-            await one.until(lambda: len(one.backoffs) > 4 * len(Lane) and one.error("n2") == error)
-            assert one.connected == []
-
-    run(main())
+async def test_source_ip_neither_overrides_configured_ip_nor_bypasses_handshake(host: str, error: str) -> None:
+    one, two, three = Node("n1"), Node("n2", cluster=""), Node("n3")
+    async with started(one, two, three):
+        address = Address(host, three.address.port)
+        two.transport.join_cluster(PeerIdentity("c1", N2, 1, str(address)), {one.id: one.address})
+        await two.until(lambda: two.is_connected(one))
+        one.backoffs.clear()
+        await one.until(lambda: len(one.backoffs) > 4 * len(Lane) and one.error("n2") == error)
+        assert one.connected == []

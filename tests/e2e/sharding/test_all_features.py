@@ -118,70 +118,55 @@ def test_every_endpoint_checks_scopes_for_every_shard(deployment: Deployment) ->
                 assert anonymous.get(f"{url}/v1/stream/{allowed}").status_code == 401
 
 
-def test_list_merges_all_shards_in_path_order(deployment: Deployment, route: tuple[str, str]) -> None:
+async def test_list_merges_all_shards_in_path_order(deployment: Deployment, route: tuple[str, str]) -> None:
     name, target = route
     paths = sorted(path for letter in "abc" for path in deployment.paths(f"list/{name}/{letter}"))
-
-    async def main() -> None:
-        async with connect(deployment, target) as client:
-            await asyncio.gather(*(client.stream(path).create() for path in paths))
-            assert [stream.path async for stream in client.list(f"list/{name}/")] == paths
-            assert [stream.path async for stream in client.list(f"list/{name}/", after=paths[3])] == paths[4:]
-
-    asyncio.run(main())
+    async with connect(deployment, target) as client:
+        await asyncio.gather(*(client.stream(path).create() for path in paths))
+        assert [stream.path async for stream in client.list(f"list/{name}/")] == paths
+        assert [stream.path async for stream in client.list(f"list/{name}/", after=paths[3])] == paths[4:]
 
 
-def test_fork_chain_reads_through_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:
+async def test_fork_chain_reads_through_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:
     name, target = route
     paths = deployment.paths(f"fork/{name}")
-
-    async def main() -> None:
-        async with connect(deployment, target) as client:
-            stream = client.stream(paths[0], content_type=JSON)
-            await stream.create(body=paths[0])
-            for path in paths[1:]:
-                source, stream = stream, await stream.fork(path)
-                await stream.append(path)
-                await source.delete()
-            assert (await stream.read_all()).json() == paths
-
-    asyncio.run(main())
+    async with connect(deployment, target) as client:
+        stream = client.stream(paths[0], content_type=JSON)
+        await stream.create(body=paths[0])
+        for path in paths[1:]:
+            source, stream = stream, await stream.fork(path)
+            await stream.append(path)
+            await source.delete()
+        assert (await stream.read_all()).json() == paths
 
 
-def test_worker_receives_pattern_matches_from_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:
+async def test_worker_receives_pattern_matches_from_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:
     name, target = route
     paths = deployment.paths(f"jobs/{name}/job")
-
-    async def main() -> None:
-        async with connect(deployment, target) as client:
-            subscription = client.subscription(f"jobs-{name}")
-            await subscription.create(f"jobs/{name}/*")
-            for path in paths:
-                await client.stream(path).create(content_type=JSON, body=path)
-            received = {}
-            async with subscription.worker() as worker:
-                async for work in worker:
-                    received[work.path] = work.json()
-                    if len(received) == len(paths):
-                        break
-            assert received == {path: [path] for path in paths}
-
-    asyncio.run(main())
+    async with connect(deployment, target) as client:
+        subscription = client.subscription(f"jobs-{name}")
+        await subscription.create(f"jobs/{name}/*")
+        for path in paths:
+            await client.stream(path).create(content_type=JSON, body=path)
+        received = {}
+        async with subscription.worker() as worker:
+            async for work in worker:
+                received[work.path] = work.json()
+                if len(received) == len(paths):
+                    break
+        assert received == {path: [path] for path in paths}
 
 
-def test_webhook_is_called_for_streams_on_all_shards(deployment: Deployment) -> None:
-    async def main() -> None:
-        async with connect(deployment, deployment.urls[-1]) as client, running_webhook_server() as receiver:
-            subscription = client.subscription("hooks")
-            await subscription.create("hooks/*", webhook=receiver.url)
-            for path in deployment.paths("hooks/event"):
-                await client.stream(path).create(content_type=JSON, body=path)
-                for count in itertools.count(1):
-                    if path.encode() in (await receiver.wait_for_delivery(count)).body:
-                        break
-            await subscription.delete()
-
-    asyncio.run(main())
+async def test_webhook_is_called_for_streams_on_all_shards(deployment: Deployment) -> None:
+    async with connect(deployment, deployment.urls[-1]) as client, running_webhook_server() as receiver:
+        subscription = client.subscription("hooks")
+        await subscription.create("hooks/*", webhook=receiver.url)
+        for path in deployment.paths("hooks/event"):
+            await client.stream(path).create(content_type=JSON, body=path)
+            for count in itertools.count(1):
+                if path.encode() in (await receiver.wait_for_delivery(count)).body:
+                    break
+        await subscription.delete()
 
 
 def test_quota_counts_streams_on_all_shards(deployment: Deployment) -> None:
@@ -226,19 +211,15 @@ class Room(StateSchema):
     users = Collection[Any]("user", key="id")
 
 
-def test_state_replicates_between_endpoints_on_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:
+async def test_state_replicates_between_endpoints_on_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:
     name, target = route
-
-    async def main() -> None:
-        async with connect(deployment, target) as writer, connect(deployment, deployment.urls[2]) as reader:
-            for path in deployment.paths(f"state/{name}"):
-                stream = writer.stream(path, content_type=JSON)
-                await stream.create()
-                async with StreamDB(stream, Room) as local, StreamDB(reader.stream(path), Room) as remote:
-                    await remote.wait_for_txid(await local.write(Room.users.upsert({"id": "ann", "room": path})))
-                    assert dict(remote[Room.users]) == {"ann": {"id": "ann", "room": path}}
-
-    asyncio.run(main())
+    async with connect(deployment, target) as writer, connect(deployment, deployment.urls[2]) as reader:
+        for path in deployment.paths(f"state/{name}"):
+            stream = writer.stream(path, content_type=JSON)
+            await stream.create()
+            async with StreamDB(stream, Room) as local, StreamDB(reader.stream(path), Room) as remote:
+                await remote.wait_for_txid(await local.write(Room.users.upsert({"id": "ann", "room": path})))
+                assert dict(remote[Room.users]) == {"ann": {"id": "ann", "room": path}}
 
 
 def test_yjs_edits_and_awareness_reach_every_endpoint(deployment: Deployment) -> None:

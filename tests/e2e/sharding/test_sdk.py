@@ -18,12 +18,12 @@ from tests.support.cluster_process import LocalCluster, kill, running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, clean_environment, running
 
-pytestmark = pytest.mark.nightly(part="sharding")
-
 SHARDS = (0, 1)
 JSON = "application/json"
 TIMEOUT_S = 200.0
 """A guard against hangs."""
+
+pytestmark = [pytest.mark.nightly(part="sharding"), pytest.mark.loop("asyncio", timeout_s=TIMEOUT_S)]
 
 
 class Deployment:
@@ -89,39 +89,28 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
         yield started
 
 
-def run(main: Awaitable[None]) -> None:
-    asyncio.run(asyncio.wait_for(main, TIMEOUT_S))
-
-
-def test_sends_requests_to_their_shard_without_hop(deployment: Deployment) -> None:
-    async def main() -> None:
-        seed = deployment.follower_target(0)
-        async with deployment.connect(seed) as client:
-            for shard, stream in enumerate(await deployment.create_streams(client, "direct")):
-                await deployment.wait_for_direct_writes(stream, shard)
-                readers = await deployment.find_receivers(stream.read, "read_bytes_total")
-                assert [reader_shard for _, reader_shard in readers] == [shard]
-            assert len([listed async for listed in client.list("direct")]) == len(SHARDS)
-
-    run(main())
+async def test_sends_requests_to_their_shard_without_hop(deployment: Deployment) -> None:
+    seed = deployment.follower_target(0)
+    async with deployment.connect(seed) as client:
+        for shard, stream in enumerate(await deployment.create_streams(client, "direct")):
+            await deployment.wait_for_direct_writes(stream, shard)
+            readers = await deployment.find_receivers(stream.read, "read_bytes_total")
+            assert [reader_shard for _, reader_shard in readers] == [shard]
+        assert len([listed async for listed in client.list("direct")]) == len(SHARDS)
 
 
 @pytest.mark.parametrize("entry", ["node", "gateway"])
-def test_producer_writes_to_stream_that_was_just_created(deployment: Deployment, entry: str) -> None:
+async def test_producer_writes_to_stream_that_was_just_created(deployment: Deployment, entry: str) -> None:
     """The first batch is accepted only if the client has learned the last stream ID of the stream's own shard."""
-
-    async def main() -> None:
-        target = deployment.gateway_target if entry == "gateway" else deployment.follower_target(0)
-        async with deployment.connect(deployment.cluster.targets[0]) as creator, deployment.connect(target) as client:
-            for number in range(20):
-                # Only shard 1 allocates IDs in most rounds, so that the IDs of the shards drift apart.
-                path = deployment.cluster.path_on(int(number % 5 > 0), f"new/{entry}/{number}")
-                await creator.stream(path).create(content_type=JSON)
-                async with client.stream(path, content_type=JSON).producer() as producer:
-                    await producer.append(number)
-                assert (await client.stream(path).read()).json() == [number]
-
-    run(main())
+    target = deployment.gateway_target if entry == "gateway" else deployment.follower_target(0)
+    async with deployment.connect(deployment.cluster.targets[0]) as creator, deployment.connect(target) as client:
+        for number in range(20):
+            # Only shard 1 allocates IDs in most rounds, so that the IDs of the shards drift apart.
+            path = deployment.cluster.path_on(int(number % 5 > 0), f"new/{entry}/{number}")
+            await creator.stream(path).create(content_type=JSON)
+            async with client.stream(path, content_type=JSON).producer() as producer:
+                await producer.append(number)
+            assert (await client.stream(path).read()).json() == [number]
 
 
 def test_blocking_client_and_command_line_reach_every_shard(deployment: Deployment) -> None:
@@ -178,33 +167,36 @@ class Workload:
         assert self._received == produced.result()
 
 
-def test_failures_of_one_shard_lose_nothing_and_spare_the_other(tmp_path: Path) -> None:
-    async def main(deployment: Deployment) -> None:
-        cluster = deployment.cluster
-        async with (
-            deployment.connect(deployment.follower_target(0)) as direct,
-            deployment.connect(deployment.gateway_target) as proxied,
-        ):
-            clients = {"direct": direct, "proxied": proxied}
-            plain = {name: await deployment.create_streams(client, f"plain/{name}") for name, client in clients.items()}
-            for shard, stream in enumerate(plain["direct"]):
-                await deployment.wait_for_direct_writes(stream, shard)
-
-            async with contextlib.AsyncExitStack() as stack:
-                workloads = [
-                    await stack.enter_async_context(Workload(stream).running())
-                    for name, client in clients.items()
-                    for stream in await deployment.create_streams(client, f"load/{name}")
-                ]
-                await asyncio.gather(*(workload.wait_for_progress() for workload in workloads))
-                kill(cluster.shard_pids(1)[await asyncio.to_thread(cluster.leader, 1)])
-                await asyncio.gather(*(workload.wait_for_progress() for workload in workloads))
-
-            kill(cluster.shard_pids(1)[await asyncio.to_thread(cluster.leader, 1)])  # Shard 1 loses its quorum.
-            await asyncio.gather(*(check_outage(up, down) for up, down in plain.values()))
-
+@pytest.fixture
+def private_deployment(tmp_path: Path) -> Iterator[Deployment]:
     with running_deployment(tmp_path) as deployment:
-        run(main(deployment))
+        yield deployment
+
+
+async def test_failures_of_one_shard_lose_nothing_and_spare_the_other(private_deployment: Deployment) -> None:
+    deployment = private_deployment
+    cluster = deployment.cluster
+    async with (
+        deployment.connect(deployment.follower_target(0)) as direct,
+        deployment.connect(deployment.gateway_target) as proxied,
+    ):
+        clients = {"direct": direct, "proxied": proxied}
+        plain = {name: await deployment.create_streams(client, f"plain/{name}") for name, client in clients.items()}
+        for shard, stream in enumerate(plain["direct"]):
+            await deployment.wait_for_direct_writes(stream, shard)
+
+        async with contextlib.AsyncExitStack() as stack:
+            workloads = [
+                await stack.enter_async_context(Workload(stream).running())
+                for name, client in clients.items()
+                for stream in await deployment.create_streams(client, f"load/{name}")
+            ]
+            await asyncio.gather(*(workload.wait_for_progress() for workload in workloads))
+            kill(cluster.shard_pids(1)[await asyncio.to_thread(cluster.leader, 1)])
+            await asyncio.gather(*(workload.wait_for_progress() for workload in workloads))
+
+        kill(cluster.shard_pids(1)[await asyncio.to_thread(cluster.leader, 1)])  # Shard 1 loses its quorum.
+        await asyncio.gather(*(check_outage(up, down) for up, down in plain.values()))
 
 
 async def check_outage(up: Stream, down: Stream) -> None:

@@ -318,20 +318,16 @@ def test_prune_orders_backups_by_log_position(tmp_path: Path) -> None:
     assert operations.list_backups(repository).backups == [newest]
 
 
-def test_long_backup_renews_its_marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_long_backup_renews_its_marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: the marker of a long backup was considered abandoned, and its files were pruned."""
     monkeypatch.setattr(operations, "MARKER_RENEWAL_INTERVAL_S", 0.01)
     repository = FileRepository(tmp_path)
-
-    async def main() -> None:
-        async with operations.backup_marker(repository, NOW - timedelta(days=3)):
-            while len(repository.list_names("running")) < 3:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            assert not operations.prune(repository, 1, datetime.now(UTC), "c")
-            assert repository.list_names("running")
-        assert repository.list_names("running") == []
-
-    asyncio.run(main())
+    async with operations.backup_marker(repository, NOW - timedelta(days=3)):
+        while len(repository.list_names("running")) < 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        assert not operations.prune(repository, 1, datetime.now(UTC), "c")
+        assert repository.list_names("running")
+    assert repository.list_names("running") == []
 
 
 def test_backup_fails_if_its_files_are_deleted(tmp_path: Path) -> None:

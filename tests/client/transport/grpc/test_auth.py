@@ -45,19 +45,18 @@ CALLS: dict[str, Callable[[Client], Awaitable[object]]] = {
         (grpc.StatusCode.PERMISSION_DENIED, e.PermissionDeniedError),
     ],
 )
-def test_auth_error_is_raised_without_retry(code: grpc.StatusCode, kind: type[e.DurableStreamError], call: str) -> None:
-    async def main() -> None:
-        server, servicer = grpc.aio.server(), RejectingServicer(code)
-        add_StreamsServicer_to_server(servicer, server)
-        port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
-        try:
-            async with asyncio.timeout(20), Client(f"127.0.0.1:{port}", token="abc") as client:
-                with pytest.raises(kind, match="this token is not known") as raised:
-                    await CALLS[call](client)
-                assert (raised.value.retryable, raised.value.maybe_applied) == (False, False)
-            assert servicer.tokens == {"Bearer abc"}
-        finally:
-            await server.stop(None)
-
-    asyncio.run(main())
+async def test_auth_error_is_raised_without_retry(
+    code: grpc.StatusCode, kind: type[e.DurableStreamError], call: str
+) -> None:
+    server, servicer = grpc.aio.server(), RejectingServicer(code)
+    add_StreamsServicer_to_server(servicer, server)
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with asyncio.timeout(20), Client(f"127.0.0.1:{port}", token="abc") as client:
+            with pytest.raises(kind, match="this token is not known") as raised:
+                await CALLS[call](client)
+            assert (raised.value.retryable, raised.value.maybe_applied) == (False, False)
+        assert servicer.tokens == {"Bearer abc"}
+    finally:
+        await server.stop(None)

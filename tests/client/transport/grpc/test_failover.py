@@ -19,20 +19,17 @@ async def wait_for_leader_route(transport: GrpcTransport, leader: str) -> None:
             await asyncio.sleep(0.01)
 
 
-def test_discovers_cluster_from_one_seed(tmp_path: Path) -> None:
-    async def main() -> None:
-        with running_cluster(folder=tmp_path) as cluster:
-            leader = cluster.leader()
-            targets = dict(zip(cluster.names, cluster.targets, strict=True))
-            seed = random.choice([name for name in cluster.names if name != leader])
-            async with Client(targets[seed]) as client:
-                assert isinstance(client.session.transport, GrpcTransport)
-                stream = client.stream("s")
-                await stream.create(content_type="text/plain", body="1 ")
-                await wait_for_leader_route(client.session.transport, targets[leader])
-                await stream.append("2 ")
-                kill(cluster.pids[seed])
-                await stream.append("3")  # It would have an unknown outcome if the writer were still on the seed.
-                assert (await stream.read()).data == b"1 2 3"
-
-    asyncio.run(main())
+async def test_discovers_cluster_from_one_seed(tmp_path: Path) -> None:
+    with running_cluster(folder=tmp_path) as cluster:
+        leader = cluster.leader()
+        targets = dict(zip(cluster.names, cluster.targets, strict=True))
+        seed = random.choice([name for name in cluster.names if name != leader])
+        async with Client(targets[seed]) as client:
+            assert isinstance(client.session.transport, GrpcTransport)
+            stream = client.stream("s")
+            await stream.create(content_type="text/plain", body="1 ")
+            await wait_for_leader_route(client.session.transport, targets[leader])
+            await stream.append("2 ")
+            kill(cluster.pids[seed])
+            await stream.append("3")  # It would have an unknown outcome if the writer were still on the seed.
+            assert (await stream.read()).data == b"1 2 3"

@@ -7,15 +7,16 @@ import pytest
 from durable_streams_client.errors import BadRequestError, ClientClosedError, StreamNotFoundError, UnavailableError
 from durable_streams_client.transport.grpc.follower import WINDOW_BYTES
 from durable_streams_client.types import NOW
-from tests.cluster.gateway.fake_channel import GatewayFixture
-from tests.cluster.gateway.harness import append, run_with_gateway
+from tests.cluster.gateway.harness import append, running_gateway
 from tests.support.virtual_time_node import settle
+
+pytestmark = pytest.mark.loop("virtual")
 
 BODY = b"x" * 200_000
 
 
-def test_slow_consumer_does_not_block_others_and_loses_nothing() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_slow_consumer_does_not_block_others_and_loses_nothing() -> None:
+    async with running_gateway() as gateway:
         slow, fast = (gateway.transport.follow("s", NOW, 0) for _ in range(2))
         await asyncio.gather(anext(slow), anext(fast))
         for _ in range(30):
@@ -28,11 +29,9 @@ def test_slow_consumer_does_not_block_others_and_loses_nothing() -> None:
         assert buffered * len(BODY) <= WINDOW_BYTES + len(BODY), "the rest must be read later, in larger pages"
         assert gateway.node.call_counts["Follow"] == 1
 
-    run_with_gateway(script)
 
-
-def test_failure_of_one_read_does_not_affect_others() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_failure_of_one_read_does_not_affect_others() -> None:
+    async with running_gateway() as gateway:
         pages = gateway.transport.follow("s", NOW, 0)
         await anext(pages)
         for path, error in (("missing", StreamNotFoundError), ("x" * 3_000_000, BadRequestError)):
@@ -43,11 +42,9 @@ def test_failure_of_one_read_does_not_affect_others() -> None:
         await settle()
         assert gateway.world.metrics.live_readers["follow"] == 1
 
-    run_with_gateway(script)
 
-
-def test_call_ends_with_its_last_read() -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_call_ends_with_its_last_read() -> None:
+    async with running_gateway() as gateway:
         reads = [gateway.transport.follow("s", NOW, 0) for _ in range(2)]
         await asyncio.gather(*map(anext, reads))
         for read, open_calls in zip(reads, (1, 0), strict=True):
@@ -56,12 +53,10 @@ def test_call_ends_with_its_last_read() -> None:
             await settle()
             assert sum(call.name == "Follow" for call in gateway.node.open_calls) == open_calls
 
-    run_with_gateway(script)
-
 
 @pytest.mark.parametrize("error", [UnavailableError, ClientClosedError])
-def test_end_of_call_fails_all_reads(error: type[Exception]) -> None:
-    async def script(gateway: GatewayFixture) -> None:
+async def test_end_of_call_fails_all_reads(error: type[Exception]) -> None:
+    async with running_gateway() as gateway:
         reads = [gateway.transport.follow("s", NOW, 0) for _ in range(2)]
         await asyncio.gather(*map(anext, reads))
         if error is ClientClosedError:
@@ -71,5 +66,3 @@ def test_end_of_call_fails_all_reads(error: type[Exception]) -> None:
         for pages in reads:
             with pytest.raises(error):
                 await anext(pages)
-
-    run_with_gateway(script)

@@ -1,7 +1,8 @@
 """Node discovery, identity probes and leader routing."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from typing import Any
 
 import grpc
@@ -18,7 +19,8 @@ from durable_streams_client.transport.grpc.discovery import (
 from durable_streams_client.transport.grpc.routing import FAILURE_COOLDOWN_S, STALE_GRACE_S, Routes, RoutingTable
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
-from tests.support.virtual_time_node import simulate
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def make_topology(
@@ -87,22 +89,19 @@ class World:
         return self.calls[0]
 
 
-def run_script(script: Callable[[World], Any], *seeds: str) -> World:
-    async def main() -> World:
-        world = World(*seeds)
-        await script(world)
-        await world.discovery.aclose()
-        assert all(call.cancelled for call in world.calls)
-        return world
-
-    return simulate(main)
+@asynccontextmanager
+async def discovering(*seeds: str) -> AsyncIterator[World]:
+    world = World(*seeds)
+    yield world
+    await world.discovery.aclose()
+    assert all(call.cancelled for call in world.calls)
 
 
 TARGETS: Mapping[str, str] = {"n1": "10.0.0.1:1", "n2": "10.0.0.2:1", "n3": "10.0.0.3:1"}
 
 
-def test_probes_advertised_nodes_before_use() -> None:
-    async def script(world: World) -> None:
+async def test_probes_advertised_nodes_before_use() -> None:
+    async with discovering("db:1") as world:
         for name in ("n2", "n3"):
             world.first_responses[TARGETS[name]] = make_topology(name, "n2", **TARGETS)
         call = await world.start()
@@ -122,11 +121,9 @@ def test_probes_advertised_nodes_before_use() -> None:
         assert world.routes.leader == "db:1"
         assert len(world.calls) == 3
 
-    run_script(script, "db:1")
 
-
-def test_ignores_target_with_wrong_identity() -> None:
-    async def script(world: World) -> None:
+async def test_ignores_target_with_wrong_identity() -> None:
+    async with discovering("db:1") as world:
         world.first_responses[TARGETS["n2"]] = make_topology(
             "n2", "n2", cluster="c-2", n2=TARGETS["n2"]
         )  # Another cluster.
@@ -146,11 +143,9 @@ def test_ignores_target_with_wrong_identity() -> None:
         await settle()
         assert world.routes.leader == "10.0.0.2:1"
 
-    run_script(script, "db:1")
 
-
-def test_probe_times_out() -> None:
-    async def script(world: World) -> None:
+async def test_probe_times_out() -> None:
+    async with discovering("db:1") as world:
         world.first_responses[TARGETS["n3"]] = grpc.StatusCode.UNAVAILABLE
         call = await world.start()
         call.responses.put_nowait(make_topology("n1", "n2", **TARGETS))
@@ -160,11 +155,9 @@ def test_probe_times_out() -> None:
         assert all(probe.cancelled for probe in world.calls[1:])
         assert world.routes.leader is None
 
-    run_script(script, "db:1")
 
-
-def test_prefers_seeds_to_advertised_addresses() -> None:
-    async def script(world: World) -> None:
+async def test_prefers_seeds_to_advertised_addresses() -> None:
+    async with discovering("a:1", "b:1", "down:1") as world:
         world.first_responses["b:1"] = make_topology("n2", "n3", **TARGETS)
         call = await world.start()
         world.first_responses[TARGETS["n3"]] = make_topology("n3", "n3", **TARGETS)
@@ -178,11 +171,9 @@ def test_prefers_seeds_to_advertised_addresses() -> None:
         assert world.called_targets == ["a:1", "b:1", "down:1", TARGETS["n3"]]
         assert world.routes.leader == TARGETS["n3"]
 
-    run_script(script, "a:1", "b:1", "down:1")
 
-
-def test_follows_address_change() -> None:
-    async def script(world: World) -> None:
+async def test_follows_address_change() -> None:
+    async with discovering("db:1") as world:
         world.first_responses[TARGETS["n2"]] = make_topology("n2", "n2", **TARGETS)
         call = await world.start()
         call.responses.put_nowait(make_topology("n1", "n2", n1=TARGETS["n1"], n2=TARGETS["n2"]))
@@ -191,8 +182,6 @@ def test_follows_address_change() -> None:
         call.responses.put_nowait(make_topology("n1", "n2", n1=TARGETS["n1"], n2="10.0.0.22:1"))
         await settle()
         assert world.routes.leader == "10.0.0.22:1"
-
-    run_script(script, "db:1")
 
 
 async def start_cluster(world: World) -> dict[str, FakeWatch]:
@@ -216,10 +205,9 @@ async def wait_on(routes: Routes, target: str) -> None:
     ],
     ids=["frozen", "stepped down"],
 )
-def test_leaves_leader_that_was_replaced(reports: list[pb.TopologyResponse]) -> None:
+async def test_leaves_leader_that_was_replaced(reports: list[pb.TopologyResponse]) -> None:
     """Regression: discovery watched only one node, so it never learned of a new leader if that node was cut off."""
-
-    async def script(world: World) -> None:
+    async with discovering(*TARGETS.values()) as world:
         watches = await start_cluster(world)
         call = asyncio.ensure_future(wait_on(world.routes, TARGETS["n1"]))
         for report in reports:
@@ -229,16 +217,14 @@ def test_leaves_leader_that_was_replaced(reports: list[pb.TopologyResponse]) -> 
         assert world.routes.leader == TARGETS["n2"]
         assert world.routes.choose(0) != TARGETS["n1"]
 
-    run_script(script, *TARGETS.values())
-
 
 @pytest.mark.parametrize(
     "report",
     [make_topology("n2", "", **TARGETS), make_topology("n1", "n1", n1=TARGETS["n1"], n3=TARGETS["n3"])],
     ids=["has no leader", "not listed by the leader"],
 )
-def test_leaves_follower_that_is_cut_off_until_it_returns(report: pb.TopologyResponse) -> None:
-    async def script(world: World) -> None:
+async def test_leaves_follower_that_is_cut_off_until_it_returns(report: pb.TopologyResponse) -> None:
+    async with discovering(*TARGETS.values()) as world:
         watches = await start_cluster(world)
         world.routes.mark_failed(TARGETS["n1"], 0)
         watches[report.node].responses.put_nowait(report)
@@ -249,11 +235,9 @@ def test_leaves_follower_that_is_cut_off_until_it_returns(report: pb.TopologyRes
         await settle()
         assert world.routes.choose(0) == TARGETS["n2"]
 
-    run_script(script, *TARGETS.values())
 
-
-def test_calls_wait_for_election_after_leader_crash() -> None:
-    async def script(world: World) -> None:
+async def test_calls_wait_for_election_after_leader_crash() -> None:
+    async with discovering(*TARGETS.values()) as world:
         watches = await start_cluster(world)
         world.first_responses[TARGETS["n1"]] = grpc.StatusCode.UNAVAILABLE
         watches["n1"].responses.put_nowait(grpc.StatusCode.UNAVAILABLE)
@@ -263,15 +247,12 @@ def test_calls_wait_for_election_after_leader_crash() -> None:
         assert world.routes.leader is None
         assert world.called_targets.count(TARGETS["n1"]) > 1, "a seed must be watched again"
 
-    run_script(script, *TARGETS.values())
 
-
-def test_short_lived_client_skips_discovery() -> None:
-    async def script(world: World) -> None:
+async def test_short_lived_client_skips_discovery() -> None:
+    async with discovering("a:1") as world:
         world.discovery.start()
         await settle()
-
-    assert run_script(script, "a:1").called_targets == []
+    assert world.called_targets == []
 
 
 def test_writes_go_to_leader_unless_it_failed() -> None:

@@ -1,7 +1,8 @@
 """Routing to several shards: one writer per shard, discovery of their members, and the fallback to the seeds."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
@@ -21,7 +22,8 @@ from tests.client.fake_transport import settle
 from tests.client.fake_write_stream import FakeCluster, FakeWriteStream
 from tests.client.transport.grpc import test_routing
 from tests.client.transport.grpc.test_routing import FakeWatch, World, make_topology, wait_on
-from tests.support.virtual_time_node import simulate
+
+pytestmark = pytest.mark.loop("virtual")
 
 SLOTS = SlotMap.even(3)
 PATHS = [next(path for number in count() if SLOTS.shard_of(path := f"s{number}") == shard) for shard in range(3)]
@@ -58,18 +60,16 @@ async def run_until_idle() -> None:
     await asyncio.sleep(0.001)
 
 
-def run_writes(script: Callable[[FakeShards], Any]) -> None:
-    async def main() -> None:
-        shards = FakeShards()
-        await script(shards)
-        await shards.pool.aclose()
-        assert all(call.cancelled for call in shards.calls)
-
-    simulate(main)
+@asynccontextmanager
+async def fake_shards() -> AsyncIterator[FakeShards]:
+    shards = FakeShards()
+    yield shards
+    await shards.pool.aclose()
+    assert all(call.cancelled for call in shards.calls)
 
 
-def test_opens_one_call_per_used_shard_before_first_write() -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_opens_one_call_per_used_shard_before_first_write() -> None:
+    async with fake_shards() as shards:
         writes = {body: shards.append(shard, body) for shard, body in ((2, b"a"), (0, b"b"), (2, b"c"))}
         await run_until_idle()
         writes[b"d"] = shards.append(2, b"d")
@@ -79,11 +79,9 @@ def test_opens_one_call_per_used_shard_before_first_write() -> None:
             shards.call_with(body).commit(body)
             assert (await write).next_offset == body.decode()
 
-    run_writes(script)
 
-
-def test_hands_over_in_order_if_shards_are_reported_during_call() -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_hands_over_in_order_if_shards_are_reported_during_call() -> None:
+    async with fake_shards() as shards:
         shards.shard_count = 1  # The node has not joined its cluster yet.
         first, plain, batch = shards.append(1, b"1"), shards.append(1, b"2"), shards.append(1, b"3", seq=1)
         await run_until_idle()
@@ -103,11 +101,9 @@ def test_hands_over_in_order_if_shards_are_reported_during_call() -> None:
         shards.calls[1].commit(b"4")
         assert [result.resent for result in await asyncio.gather(batch, later)] == [True, False]
 
-    run_writes(script)
 
-
-def test_retry_delay_of_initial_writer_does_not_resend_after_handover() -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_retry_delay_of_initial_writer_does_not_resend_after_handover() -> None:
+    async with fake_shards() as shards:
         shards.shard_count = 1
         delayed = shards.append(1, b"1")
         await run_until_idle()
@@ -121,13 +117,11 @@ def test_retry_delay_of_initial_writer_does_not_resend_after_handover() -> None:
             shards.calls[1].commit(body)
         await asyncio.gather(delayed, later)
 
-    run_writes(script)
-
 
 @pytest.mark.parametrize("timeout_s", [TIMER_DELAY_S * 0.9, 2.0])
 @pytest.mark.parametrize("connect_s", [0.1, 0.2, 1.0])
-def test_handover_keeps_deadline(timeout_s: float, connect_s: float) -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_handover_keeps_deadline(timeout_s: float, connect_s: float) -> None:
+    async with fake_shards() as shards:
         loop = asyncio.get_running_loop()
         shards.connects, started_s = False, loop.time()
         write = shards.append(1, b"1", timeout_s=timeout_s)
@@ -137,12 +131,10 @@ def test_handover_keeps_deadline(timeout_s: float, connect_s: float) -> None:
             await write
         assert loop.time() - started_s == pytest.approx(timeout_s, abs=0.01)
 
-    run_writes(script)
-
 
 @pytest.mark.parametrize("code", [pb.Error.UNAVAILABLE, pb.Error.OVERLOADED], ids=pb.Error.Code.Name)
-def test_failing_shard_does_not_pause_others(code: "pb.Error.Code.ValueType") -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_failing_shard_does_not_pause_others(code: "pb.Error.Code.ValueType") -> None:
+    async with fake_shards() as shards:
         stalled = [shards.append(0, b"rejected"), shards.append(0, b"unanswered")]
         await run_until_idle()
         shards.call_with(b"rejected").reject(b"rejected", code, retry_after_ms=1000)
@@ -155,11 +147,9 @@ def test_failing_shard_does_not_pause_others(code: "pb.Error.Code.ValueType") ->
         for write in stalled:
             write.cancel()
 
-    run_writes(script)
 
-
-def test_fork_of_unavailable_shard_does_not_pause_its_own_shard() -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_fork_of_unavailable_shard_does_not_pause_its_own_shard() -> None:
+    async with fake_shards() as shards:
         request = CreateRequest(PATHS[1], fork=Fork(PATHS[0]))
         fork = shards.pool.writer_for(request.path).send(request, 8.0)
         unanswered = shards.append(1, b"1")
@@ -173,11 +163,9 @@ def test_fork_of_unavailable_shard_does_not_pause_its_own_shard() -> None:
         unanswered.cancel()
         later.cancel()
 
-    run_writes(script)
 
-
-def test_moves_from_seed_to_leader_after_draining_only_that_shard() -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_moves_from_seed_to_leader_after_draining_only_that_shard() -> None:
+    async with fake_shards() as shards:
         writes = [shards.append(1, b"1"), shards.append(2, b"x")]
         await run_until_idle()
         shards.table.shards[1].leader = "leader"
@@ -190,11 +178,9 @@ def test_moves_from_seed_to_leader_after_draining_only_that_shard() -> None:
         for write in writes:
             write.cancel()
 
-    run_writes(script)
 
-
-def test_first_batch_carries_last_stream_id_of_its_shard() -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_first_batch_carries_last_stream_id_of_its_shard() -> None:
+    async with fake_shards() as shards:
         writes = [shards.append(1, b"1", seq=0), shards.append(2, b"2", seq=0)]
         await run_until_idle()
         for call in shards.calls[1:]:
@@ -205,11 +191,9 @@ def test_first_batch_carries_last_stream_id_of_its_shard() -> None:
         for write in writes:
             write.cancel()
 
-    run_writes(script)
 
-
-def test_close_fails_writes_of_every_shard() -> None:
-    async def script(shards: FakeShards) -> None:
+async def test_close_fails_writes_of_every_shard() -> None:
+    async with fake_shards() as shards:
         writes = [shards.append(shard, b"1") for shard in (0, 1)]
         await run_until_idle()
         await shards.pool.aclose()
@@ -218,8 +202,6 @@ def test_close_fails_writes_of_every_shard() -> None:
                 await write
         with pytest.raises(e.ClientClosedError):
             shards.append(2, b"1")
-
-    run_writes(script)
 
 
 # ----------------------------------------------------------------------------------------------------------- discovery
@@ -260,12 +242,8 @@ def watch_of(world: World, target: str) -> FakeWatch:
     return next(call for call in reversed(world.calls) if call.target == target)
 
 
-def run_discovery(script: Callable[[World], Any]) -> None:
-    test_routing.run_script(script, "seed")
-
-
-def test_dials_members_of_shard_on_first_use() -> None:
-    async def script(world: World) -> None:
+async def test_dials_members_of_shard_on_first_use() -> None:
+    async with test_routing.discovering("seed") as world:
         await discover(world, 0, 1, 2)
         assert world.called_targets == ["seed", "n2:0"]
         routes = world.table.routes_for(PATHS[1])
@@ -275,16 +253,14 @@ def test_dials_members_of_shard_on_first_use() -> None:
         assert (routes.choose(0), routes.choose_for_writes(0)) == ("n1:1", "n2:1")
         assert world.table.default.choose(0) == "seed"
 
-    run_discovery(script)
-
 
 @pytest.mark.parametrize(
     "response",
     [None, grpc.StatusCode.UNAVAILABLE, make_report(1, "n2", deployment="other"), make_report(2, "n2")],
     ids=["silent", "refused", "other deployment", "other shard"],
 )
-def test_stays_on_seed_if_advertised_address_does_not_reach_member(response: Any) -> None:
-    async def script(world: World) -> None:
+async def test_stays_on_seed_if_advertised_address_does_not_reach_member(response: Any) -> None:
+    async with test_routing.discovering("seed") as world:
         await discover(world)
         world.first_responses["n2:1"] = response
         routes = world.table.routes_for(PATHS[1])
@@ -292,11 +268,9 @@ def test_stays_on_seed_if_advertised_address_does_not_reach_member(response: Any
         assert routes.choose(0) == routes.choose_for_writes(0) == "seed"
         assert world.called_targets.count("n2:1") == 1
 
-    run_discovery(script)
 
-
-def test_probes_member_again_once_it_is_elected() -> None:
-    async def script(world: World) -> None:
+async def test_probes_member_again_once_it_is_elected() -> None:
+    async with test_routing.discovering("seed") as world:
         seed = await discover(world)
         routes = world.table.routes_for(PATHS[1])
         await asyncio.sleep(2 * PROBE_TIMEOUT_S)
@@ -305,11 +279,9 @@ def test_probes_member_again_once_it_is_elected() -> None:
         await settle()
         assert routes.leader == "n2:1"
 
-    run_discovery(script)
 
-
-def test_falls_back_to_seed_when_members_become_unreachable() -> None:
-    async def script(world: World) -> None:
+async def test_falls_back_to_seed_when_members_become_unreachable() -> None:
+    async with test_routing.discovering("seed") as world:
         await discover(world, 1)
         routes = world.table.routes_for(PATHS[1])
         await settle()
@@ -320,11 +292,9 @@ def test_falls_back_to_seed_when_members_become_unreachable() -> None:
         now_s = asyncio.get_running_loop().time()
         assert routes.choose(now_s) == routes.choose_for_writes(now_s) == "seed"
 
-    run_discovery(script)
 
-
-def test_compares_terms_only_within_shard() -> None:
-    async def script(world: World) -> None:
+async def test_compares_terms_only_within_shard() -> None:
+    async with test_routing.discovering("seed") as world:
         await discover(world, 0, 1, 2)
         first, second = (world.table.routes_for(path) for path in PATHS[1:])
         await settle()
@@ -335,11 +305,9 @@ def test_compares_terms_only_within_shard() -> None:
             await asyncio.wait_for(wait_on(second, "n2:2"), 2 * STALE_GRACE_S)
         assert (first.leader, second.leader) == ("n1:1", "n2:2")
 
-    run_discovery(script)
 
-
-def test_follows_seed_that_reconnects_to_another_shard() -> None:
-    async def script(world: World) -> None:
+async def test_follows_seed_that_reconnects_to_another_shard() -> None:
+    async with test_routing.discovering("seed") as world:
         seed = await discover(world, 0, 1)
         routes = world.table.routes_for(PATHS[0])
         world.first_responses["seed"] = make_report(1, "n1")
@@ -348,30 +316,24 @@ def test_follows_seed_that_reconnects_to_another_shard() -> None:
         routes.mark_failed("n2:0", now_s := asyncio.get_running_loop().time())
         assert routes.choose(now_s) == "n1:0"
 
-    run_discovery(script)
 
-
-def test_waits_until_seed_knows_its_deployment() -> None:
-    async def script(world: World) -> None:
+async def test_waits_until_seed_knows_its_deployment() -> None:
+    async with test_routing.discovering("seed") as world:
         world.first_responses.update({"seed": make_report(1, "n1", deployment=""), "n2:1": make_report(1, "n2")})
         seed = await world.start()
         seed.responses.put_nowait(make_report(1, "n1"))
         await settle()
         assert world.table.routes_for(PATHS[1]).leader == "n2:1"
 
-    run_discovery(script)
 
-
-def test_stays_on_gateway() -> None:
-    async def script(world: World) -> None:
+async def test_stays_on_gateway() -> None:
+    async with test_routing.discovering("seed") as world:
         world.first_responses["seed"] = pb.TopologyResponse(cluster="d", node="gateway")
         await world.start()
         world.table.set_slots(SLOTS)
         assert {world.table.routes_for(path).choose_for_writes(0) for path in PATHS} == {"seed"}
         await settle()
         assert world.called_targets == ["seed"]
-
-    run_discovery(script)
 
 
 # ---------------------------------------------------------------------------------------------------------- live reads
@@ -403,23 +365,20 @@ class FakeFollow:
         self.cancelled = True
 
 
-def test_live_read_moves_to_member_of_its_shard() -> None:
+async def test_live_read_moves_to_member_of_its_shard() -> None:
     calls = {node: FakeFollow(node) for node in ("seed", "member")}
 
     def stub(node: str) -> Any:
         return SimpleNamespace(Follow=lambda metadata: calls[node])
 
-    async def main() -> None:
-        table = RoutingTable(["seed"])
-        follower = Follower(table, stub, tuple)
-        pages = follower.follow(PATHS[1], "start", 0)
-        assert (await anext(pages)).next_offset == "first of seed"
-        table.set_slots(SLOTS)
-        table.routes_for(PATHS[1]).set_members(["member"])
-        calls["seed"].push("2")
-        assert [(await anext(pages)).next_offset for _ in range(2)] == ["2", "first of member"]
-        assert [(call.offsets, call.cancelled) for call in calls.values()] == [(["start"], True), (["2"], False)]
-        await pages.aclose()
-        assert calls["member"].cancelled
-
-    simulate(main)
+    table = RoutingTable(["seed"])
+    follower = Follower(table, stub, tuple)
+    pages = follower.follow(PATHS[1], "start", 0)
+    assert (await anext(pages)).next_offset == "first of seed"
+    table.set_slots(SLOTS)
+    table.routes_for(PATHS[1]).set_members(["member"])
+    calls["seed"].push("2")
+    assert [(await anext(pages)).next_offset for _ in range(2)] == ["2", "first of member"]
+    assert [(call.offsets, call.cancelled) for call in calls.values()] == [(["start"], True), (["2"], False)]
+    await pages.aclose()
+    assert calls["member"].cancelled

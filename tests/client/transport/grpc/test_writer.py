@@ -13,11 +13,13 @@ from durable_streams_client.types import AppendResult, CreateRequest, DeleteRequ
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
-from tests.client.fake_write_stream import FakeCluster, run_script
+from tests.client.fake_write_stream import fake_cluster
+
+pytestmark = pytest.mark.loop("virtual")
 
 
-def test_batches_writes_and_accepts_responses_in_any_order() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_batches_writes_and_accepts_responses_in_any_order() -> None:
+    async with fake_cluster() as cluster:
         futures = [cluster.send(body) for body in (b"1", b"2", b"3")]
         await settle()
         (call,) = cluster.calls
@@ -40,32 +42,26 @@ def test_batches_writes_and_accepts_responses_in_any_order() -> None:
         call._responses.put_nowait(pb.WriteResponseBatch(responses=replies))
         assert ((await creation).content_type, creation.result().ttl_s, await deletion) == ("x/y", 7, True)
 
-    run_script(script)
 
-
-def test_sends_large_append_in_own_message() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_sends_large_append_in_own_message() -> None:
+    async with fake_cluster() as cluster:
         futures = [cluster.send(body) for body in (b"1", b"x" * MAX_BATCH_BYTES, b"2", b"3")]
         await settle()
         assert cluster.calls[0].messages == 3
         assert len(cluster.calls[0].requests) == len(futures)
 
-    run_script(script)
 
-
-def test_rejects_oversized_append_locally() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_rejects_oversized_append_locally() -> None:
+    async with fake_cluster() as cluster:
         futures = [cluster.send(body) for body in (b"1", b"x" * (MAX_BATCH_BYTES + 2), b"2")]
         await settle()
         assert cluster.calls[0].bodies == [b"1", b"2"]
         with pytest.raises(e.TooLargeError, match=f"body is larger than {MAX_BATCH_BYTES + 1} bytes"):
             await futures[1]
 
-    run_script(script)
 
-
-def test_broken_stream_resends_batches_and_fails_plain_appends() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_broken_stream_resends_batches_and_fails_plain_appends() -> None:
+    async with fake_cluster() as cluster:
         first, plain, second = cluster.send(b"1", 1), cluster.send(b"p"), cluster.send(b"2", 2)
         await settle()
         cluster.calls[0].reset()
@@ -81,11 +77,9 @@ def test_broken_stream_resends_batches_and_fails_plain_appends() -> None:
         for future in (first, second, third, late):
             await future
 
-    run_script(script)
 
-
-def test_marks_resent_batch() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_marks_resent_batch() -> None:
+    async with fake_cluster() as cluster:
         resent, other = cluster.send(b"1", 1), cluster.send(b"2", 2)
         await settle()
         cluster.calls[0].commit(b"2", duplicate=True)
@@ -101,11 +95,9 @@ def test_marks_resent_batch() -> None:
         with pytest.raises(e.OutcomeUnknownError, match=r"an earlier attempt may have taken effect.*producer_fenced"):
             await fenced
 
-    run_script(script)
 
-
-def test_first_batch_is_retried_once_if_stream_is_newer_than_known() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_first_batch_is_retried_once_if_stream_is_newer_than_known() -> None:
+    async with fake_cluster() as cluster:
         first, second = cluster.send(b"0", 0), cluster.send(b"1", 1)
         await settle()
         (call,) = cluster.calls
@@ -123,11 +115,9 @@ def test_first_batch_is_retried_once_if_stream_is_newer_than_known() -> None:
         call.commit(b"1")
         await second
 
-    run_script(script)
 
-
-def test_first_batch_is_pinned_to_the_last_stream_id_of_its_own_shard() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_first_batch_is_pinned_to_the_last_stream_id_of_its_own_shard() -> None:
+    async with fake_cluster() as cluster:
         first = cluster.send(b"0", 0)
         await settle()
         (call,) = cluster.calls
@@ -139,11 +129,9 @@ def test_first_batch_is_pinned_to_the_last_stream_id_of_its_own_shard() -> None:
         call.commit(b"0")
         await first
 
-    run_script(script)
 
-
-def test_retried_first_batch_keeps_stream_id_on_lagging_node() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_retried_first_batch_keeps_stream_id_on_lagging_node() -> None:
+    async with fake_cluster() as cluster:
         first = cluster.send(b"0", 0)
         await settle()
         (call,) = cluster.calls
@@ -155,11 +143,9 @@ def test_retried_first_batch_keeps_stream_id_on_lagging_node() -> None:
         lagging.commit(b"0")
         await first
 
-    run_script(script)
 
-
-def test_held_first_batches_are_sent_together() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_held_first_batches_are_sent_together() -> None:
+    async with fake_cluster() as cluster:
         futures = [cluster.send(body, 0) for body in (b"a", b"b", b"c")]
         await settle()
         (call,) = cluster.calls
@@ -170,11 +156,9 @@ def test_held_first_batches_are_sent_together() -> None:
         call.commit(b"c")
         await asyncio.gather(*futures)
 
-    run_script(script)
 
-
-def test_drains_unavailable_node_before_failover() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_drains_unavailable_node_before_failover() -> None:
+    async with fake_cluster() as cluster:
         first, second = cluster.send(b"1"), cluster.send(b"2")
         await settle()
         (call,) = cluster.calls
@@ -192,11 +176,9 @@ def test_drains_unavailable_node_before_failover() -> None:
             next_call.commit(body)
         await asyncio.gather(first, third)
 
-    run_script(script)
 
-
-def test_unknown_outcome_retries_only_producer_batches() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_unknown_outcome_retries_only_producer_batches() -> None:
+    async with fake_cluster() as cluster:
         plain, batch = cluster.send(b"p"), cluster.send(b"1", 0)
         await settle()
         (call,) = cluster.calls
@@ -209,11 +191,9 @@ def test_unknown_outcome_retries_only_producer_batches() -> None:
         call.commit(b"1", duplicate=True)
         assert (await batch).resent
 
-    run_script(script)
 
-
-def test_timeout_error_depends_on_whether_request_was_sent() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_timeout_error_depends_on_whether_request_was_sent() -> None:
+    async with fake_cluster() as cluster:
         sent = cluster.send(b"1", 0, timeout_s=1)
         await settle()
         cluster.connects = False
@@ -230,11 +210,9 @@ def test_timeout_error_depends_on_whether_request_was_sent() -> None:
         assert tried[:3] == ["a", "b", "c"]
         assert len(tried) <= 9 / CONNECT_TIMEOUT_S + 2
 
-    run_script(script)
 
-
-def test_reconnects_after_stream_drains() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_reconnects_after_stream_drains() -> None:
+    async with fake_cluster() as cluster:
         first = cluster.send(b"1")
         await settle()
         cluster.calls[0].drain()
@@ -250,11 +228,9 @@ def test_reconnects_after_stream_drains() -> None:
         call.commit(b"2")
         await second
 
-    run_script(script)
 
-
-def test_backs_off_when_streams_end_immediately() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_backs_off_when_streams_end_immediately() -> None:
+    async with fake_cluster() as cluster:
         future = cluster.send(b"1", 0, timeout_s=10)
 
         async def end_streams() -> None:
@@ -269,11 +245,9 @@ def test_backs_off_when_streams_end_immediately() -> None:
         task.cancel()
         assert len(cluster.calls) < 15
 
-    run_script(script)
 
-
-def test_does_not_send_cancelled_request() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_does_not_send_cancelled_request() -> None:
+    async with fake_cluster() as cluster:
         cluster.connects = False
         first, second = cluster.send(b"1"), cluster.send(b"2")
         await settle()
@@ -286,11 +260,9 @@ def test_does_not_send_cancelled_request() -> None:
         await settle()
         assert cluster.writer._pending == {}
 
-    run_script(script)
 
-
-def test_close_fails_pending_requests() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_close_fails_pending_requests() -> None:
+    async with fake_cluster() as cluster:
         sent = cluster.send(b"1")
         await settle()
         cluster.calls[0].connected.clear()
@@ -301,11 +273,9 @@ def test_close_fails_pending_requests() -> None:
             cluster.send(b"2")
         assert cluster.calls[0].cancelled
 
-    run_script(script)
 
-
-def test_rejects_unencodable_request_locally() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_rejects_unencodable_request_locally() -> None:
+    async with fake_cluster() as cluster:
         for invalid in (CreateRequest("t", expires_at_ms=1.5), CreateRequest("t", ttl_s=-1), CreateRequest("\ud800")):  # type: ignore[arg-type]
             with pytest.raises((TypeError, ValueError)):
                 cluster.writer.send(invalid, 5)
@@ -314,12 +284,10 @@ def test_rejects_unencodable_request_locally() -> None:
         cluster.calls[0].commit(b"1")
         await good
 
-    run_script(script)
-
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN, grpc.StatusCode.UNIMPLEMENTED])
-def test_unexpected_status_counts_as_broken_stream(code: grpc.StatusCode) -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_unexpected_status_counts_as_broken_stream(code: grpc.StatusCode) -> None:
+    async with fake_cluster() as cluster:
         plain, batch = cluster.send(b"p"), cluster.send(b"1", 0)
         await settle()
         cluster.calls[0]._responses.put_nowait(AioRpcError(code, Metadata(), Metadata(), "RST_STREAM"))
@@ -328,11 +296,9 @@ def test_unexpected_status_counts_as_broken_stream(code: grpc.StatusCode) -> Non
         (await cluster.next_call()).commit(b"1")
         await batch
 
-    run_script(script)
 
-
-def test_auth_error_fails_all_pending_requests() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_auth_error_fails_all_pending_requests() -> None:
+    async with fake_cluster() as cluster:
         sent = cluster.send(b"1")
         await settle()
         late = cluster.send(b"2")
@@ -343,11 +309,9 @@ def test_auth_error_fails_all_pending_requests() -> None:
         with pytest.raises((e.AuthenticationError, e.OutcomeUnknownError), match="expired"):
             await late
 
-    run_script(script)
 
-
-def test_backs_off_when_nodes_reject_immediately() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_backs_off_when_nodes_reject_immediately() -> None:
+    async with fake_cluster() as cluster:
         future = cluster.send(b"1", 0, timeout_s=10)
 
         async def reject_requests() -> None:
@@ -362,21 +326,17 @@ def test_backs_off_when_nodes_reject_immediately() -> None:
         task.cancel()
         assert len(cluster.calls) < 15
 
-    run_script(script)
 
-
-def test_abandons_unresponsive_node() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_abandons_unresponsive_node() -> None:
+    async with fake_cluster() as cluster:
         for number in range(3):
             with pytest.raises(e.OutcomeUnknownError, match="the node is unresponsive"):
                 await cluster.send(b"%d" % number, 0, timeout_s=30)
         assert len({call.node for call in cluster.calls}) > 1
 
-    run_script(script)
 
-
-def test_drain_ends_when_last_request_times_out() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_drain_ends_when_last_request_times_out() -> None:
+    async with fake_cluster() as cluster:
         first, second = cluster.send(b"1", timeout_s=100), cluster.send(b"2", timeout_s=5)
         await settle()
         cluster.calls[0].reject(b"1", pb.Error.UNAVAILABLE, retryable=True)
@@ -386,13 +346,10 @@ def test_drain_ends_when_last_request_times_out() -> None:
         cluster.calls[-1].commit(b"1")
         await first
 
-    run_script(script)
 
-
-def test_short_timeout_does_not_abandon_stream() -> None:
+async def test_short_timeout_does_not_abandon_stream() -> None:
     """The node may be waiting for an election, and abandoning it would leave plain appends with unknown outcomes."""
-
-    async def script(cluster: FakeCluster) -> None:
+    async with fake_cluster() as cluster:
         long_timeout = cluster.send(b"1")
         with pytest.raises(e.OutcomeUnknownError):
             await cluster.send(b"2", timeout_s=1)
@@ -401,23 +358,18 @@ def test_short_timeout_does_not_abandon_stream() -> None:
         assert (await long_timeout).next_offset == "1"
         assert len(cluster.calls) == 1
 
-    run_script(script)
 
-
-def test_abandons_unresponsive_node_after_many_short_timeouts() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_abandons_unresponsive_node_after_many_short_timeouts() -> None:
+    async with fake_cluster() as cluster:
         for number in range(8):
             with pytest.raises(e.OutcomeUnknownError):
                 await cluster.send(b"%d" % number, timeout_s=1)
         assert len({call.node for call in cluster.calls}) > 1
 
-    run_script(script)
 
-
-def test_retries_failing_token_provider() -> None:
+async def test_retries_failing_token_provider() -> None:
     """Regression: one exception from the token provider permanently stopped all writes."""
-
-    async def script(cluster: FakeCluster) -> None:
+    async with fake_cluster() as cluster:
         attempts = 0
 
         def token() -> str:
@@ -437,15 +389,10 @@ def test_retries_failing_token_provider() -> None:
         with pytest.raises(e.UnavailableError, match="the token provider failed: OSError: the file is being replaced"):
             await cluster.send(b"2", timeout_s=2)
 
-    run_script(script)
 
-
-def test_rejects_overlong_path_locally() -> None:
+async def test_rejects_overlong_path_locally() -> None:
     """Regression: the oversized message failed the stream for all requests, on every retry."""
-
-    async def script(cluster: FakeCluster) -> None:
+    async with fake_cluster() as cluster:
         with pytest.raises(e.BadRequestError, match="path is longer than"):
             cluster.writer.send(CreateRequest("x" * 100_000, None, None, None, False, b"", None), 10)
         assert cluster.calls == []
-
-    run_script(script)

@@ -8,11 +8,13 @@ from durable_streams_client import errors as e
 from durable_streams_client.types import DeleteRequest
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
-from tests.client.fake_write_stream import FakeCluster, run_script
+from tests.client.fake_write_stream import fake_cluster
+
+pytestmark = pytest.mark.loop("virtual")
 
 
-def test_resends_after_retry_delay() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_resends_after_retry_delay() -> None:
+    async with fake_cluster() as cluster:
         future = cluster.send(b"1")
         await settle()
         (call,) = cluster.calls
@@ -29,13 +31,10 @@ def test_resends_after_retry_delay() -> None:
         with pytest.raises(e.StorageFullError):
             await rejected
 
-    run_script(script)
 
-
-def test_long_retry_delay_does_not_block_delete() -> None:
+async def test_long_retry_delay_does_not_block_delete() -> None:
     """Regression: once an owner exceeded its quota, its client sent nothing for a minute, not even deletes."""
-
-    async def script(cluster: FakeCluster) -> None:
+    async with fake_cluster() as cluster:
         rejected = cluster.send(b"1")
         await settle()
         (call,) = cluster.calls
@@ -50,11 +49,9 @@ def test_long_retry_delay_does_not_block_delete() -> None:
         call.commit(b"1")
         await rejected
 
-    run_script(script)
 
-
-def test_short_retry_delay_preserves_order() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_short_retry_delay_preserves_order() -> None:
+    async with fake_cluster() as cluster:
         futures = [cluster.send(b"%d" % number) for number in range(9)]
         await settle()
         (call,) = cluster.calls
@@ -69,5 +66,3 @@ def test_short_retry_delay_preserves_order() -> None:
         for number in range(10):
             call.commit(b"%d" % number)
         await asyncio.gather(*futures)
-
-    run_script(script)

@@ -8,11 +8,13 @@ from durable_streams_client import errors as e
 from durable_streams_client.transport.grpc.routing import FAILURE_COOLDOWN_S, STALE_GRACE_S
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.client.fake_transport import settle
-from tests.client.fake_write_stream import FakeCluster, run_script
+from tests.client.fake_write_stream import fake_cluster
+
+pytestmark = pytest.mark.loop("virtual")
 
 
-def test_switches_to_leader_after_draining() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_switches_to_leader_after_draining() -> None:
+    async with fake_cluster() as cluster:
         first = cluster.send(b"1")
         await settle()
         (old,) = cluster.calls
@@ -32,11 +34,9 @@ def test_switches_to_leader_after_draining() -> None:
         await third
         assert cluster.routes.choose(0) == "a", "the old node must not count as failed"
 
-    run_script(script)
 
-
-def test_returns_to_leader_after_its_cooldown() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_returns_to_leader_after_its_cooldown() -> None:
+    async with fake_cluster() as cluster:
         cluster.routes.leader = "b"
         cluster.routes.mark_failed("b", asyncio.get_running_loop().time())
         for body in (b"1", b"2"):
@@ -46,11 +46,9 @@ def test_returns_to_leader_after_its_cooldown() -> None:
             await asyncio.sleep(FAILURE_COOLDOWN_S)
         assert [(call.node, call.bodies) for call in cluster.calls] == [("a", [b"1"]), ("b", [b"2"])]
 
-    run_script(script)
 
-
-def test_skips_retry_that_would_time_out() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_skips_retry_that_would_time_out() -> None:
+    async with fake_cluster() as cluster:
         futures = [cluster.send(body, timeout_s=30) for body in (b"1", b"2")]
         await settle()
         cluster.calls[0].reject(b"1", pb.Error.UNAVAILABLE)  # A fast rejection is retried on another node.
@@ -64,13 +62,10 @@ def test_skips_retry_that_would_time_out() -> None:
         call.commit(b"1")
         await futures[0]
 
-    run_script(script)
 
-
-def test_leaves_stale_node_without_waiting_for_its_responses() -> None:
+async def test_leaves_stale_node_without_waiting_for_its_responses() -> None:
     """Regression: the writer waited for a partitioned leader to answer its requests, and sent nothing else."""
-
-    async def script(cluster: FakeCluster) -> None:
+    async with fake_cluster() as cluster:
         now = asyncio.get_running_loop().time
         plain, batch = cluster.send(b"p"), cluster.send(b"1", 1)
         await settle()
@@ -87,11 +82,9 @@ def test_leaves_stale_node_without_waiting_for_its_responses() -> None:
         call.commit(b"q")
         await asyncio.gather(batch, later)
 
-    run_script(script)
 
-
-def test_stays_with_node_that_is_stale_only_briefly() -> None:
-    async def script(cluster: FakeCluster) -> None:
+async def test_stays_with_node_that_is_stale_only_briefly() -> None:
+    async with fake_cluster() as cluster:
         now = asyncio.get_running_loop().time
         plain = cluster.send(b"p")
         await settle()
@@ -101,5 +94,3 @@ def test_stays_with_node_that_is_stale_only_briefly() -> None:
         await asyncio.sleep(10)
         cluster.calls[0].commit(b"p")
         await plain
-
-    run_script(script)

@@ -11,7 +11,6 @@ from starlette.routing import Mount
 
 from durable_streams_cluster.features.console.site import STATIC_DIR
 from durable_streams_cluster.server.embedded import EmbeddedNode
-from tests.cluster.auth.factories import async_test
 
 BROWSER = {"accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 
@@ -25,7 +24,6 @@ async def serving(mount: str = "", **settings: bool) -> AsyncIterator[httpx.Asyn
 
 
 @pytest.mark.parametrize("mount", ["", "/app/streams", "/console"])
-@async_test
 async def test_redirects_only_browsers_from_root(mount: str) -> None:
     async with serving(mount) as client:
         for path in ("/", "/console"):
@@ -34,14 +32,12 @@ async def test_redirects_only_browsers_from_root(mount: str) -> None:
         assert (await client.get("/")).text.startswith("durable-streams-cluster ")
 
 
-@async_test
 async def test_setting_switches_console_off() -> None:
     async with serving(console=False) as client:
         responses = [await client.get(path, headers=BROWSER) for path in ("/", "/console", "/console/")]
     assert [response.status_code for response in responses] == [200, 404, 404]
 
 
-@async_test
 async def test_page_allows_scripts_only_by_fresh_nonce() -> None:
     async with serving() as client:
         first, second = await client.get("/console/"), await client.get("/console/")
@@ -54,7 +50,6 @@ async def test_page_allows_scripts_only_by_fresh_nonce() -> None:
     assert "access-control-allow-origin" not in first.headers
 
 
-@async_test
 async def test_serves_every_file_and_revalidates_it() -> None:
     names = {str(path.relative_to(STATIC_DIR)) for path in STATIC_DIR.rglob("*.*")} - {"index.html"}
     async with serving() as client:
@@ -67,7 +62,6 @@ async def test_serves_every_file_and_revalidates_it() -> None:
         assert (await client.get("/console/routes.js", headers=etag)).status_code == 200
 
 
-@async_test
 async def test_serves_nothing_else() -> None:
     async with serving() as client:
         for name in ("%2e%2e/site.py", "..%2fsite.py", "index.html", "lib", "lib/", "%00"):
@@ -75,7 +69,6 @@ async def test_serves_nothing_else() -> None:
         assert (await client.post("/console/")).status_code == 404
 
 
-@async_test
 async def test_stream_content_is_sandboxed() -> None:
     async with serving() as client:
         content_type = {"content-type": "application/json; a=b, text/html"}

@@ -11,7 +11,9 @@ from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import ProducerFenced
 from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, settle, simulate, start_node
+from tests.support.virtual_time_node import World, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 DETECTION_TIMEOUT_S = 10
 """The maximum time from the death of a recording process until its readers are notified."""
@@ -28,200 +30,167 @@ def outcome(exchange: Exchange) -> tuple[bytes, bytes | None, bytes | None]:
     return exchange.body, exchange.header(b"upstream-outcome"), exchange.header(b"stream-closed")
 
 
-def test_reports_each_outcome() -> None:
-    async def main() -> None:
-        broken, timed_out, large = (
-            FakeResponse().emit(b"some"),
-            FakeResponse().emit(b"some"),
-            FakeResponse().emit(b"12345", b"67890"),
-        )
-        broken.fail(UpstreamError("reset"))
-        timed_out.fail(UpstreamTimeout("timed out"))
-        proxy = ProxyProcess(
-            await start_leased_node(), broken, timed_out, large, FakeResponse(204, {}).end(), max_bytes=7
-        )
-        outcomes = []
-        for _ in range(4):
-            url = await proxy.create_response()
-            await asyncio.sleep(1)
-            outcomes.append(outcome(await proxy.request(f"GET {url}")))
-        assert outcomes == [
-            (b"some", b"error", b"true"),
-            (b"some", b"timeout", b"true"),
-            (b"1234567", b"too-large", b"true"),
-            (b"", b"complete", b"true"),
-        ]
-        assert large.closed
-
-    simulate(main)
-
-
-def test_rejected_append_ends_response_with_error() -> None:
-    async def main() -> None:
-        world = await start_leased_node()
-        proxy = ProxyProcess(world, FakeResponse().emit(b"some"), FakeResponse().emit(b"all").end())
-        append = world.streams.append
-
-        async def reject_data(command: Append) -> object:
-            return ProducerFenced(1) if command.producer else await append(command)
-
-        world.streams.append = reject_data  # type: ignore[method-assign, assignment]
-        for _ in range(2):
-            url = await proxy.create_response()
-            await asyncio.sleep(1)
-            assert outcome(await proxy.request(f"GET {url}")) == (b"", b"error", b"true")
-
-    simulate(main)
-
-
-def test_live_read_ends_when_recorder_dies() -> None:
-    async def main() -> None:
-        world = await start_leased_node()
-        proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+async def test_reports_each_outcome() -> None:
+    broken, timed_out, large = (
+        FakeResponse().emit(b"some"),
+        FakeResponse().emit(b"some"),
+        FakeResponse().emit(b"12345", b"67890"),
+    )
+    broken.fail(UpstreamError("reset"))
+    timed_out.fail(UpstreamTimeout("timed out"))
+    proxy = ProxyProcess(await start_leased_node(), broken, timed_out, large, FakeResponse(204, {}).end(), max_bytes=7)
+    outcomes = []
+    for _ in range(4):
         url = await proxy.create_response()
-        live = await peer.start_request(f"GET {url}&offset=-1&live=sse")
-        await asyncio.sleep(30)  # The recorder is alive, so the response stays open.
-        assert not live.done
-        await proxy.kill()
-        async with asyncio.timeout(DETECTION_TIMEOUT_S):
-            await live.finish()
-        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
+        await asyncio.sleep(1)
+        outcomes.append(outcome(await proxy.request(f"GET {url}")))
+    assert outcomes == [
+        (b"some", b"error", b"true"),
+        (b"some", b"timeout", b"true"),
+        (b"1234567", b"too-large", b"true"),
+        (b"", b"complete", b"true"),
+    ]
+    assert large.closed
 
-    simulate(main)
 
+async def test_rejected_append_ends_response_with_error() -> None:
+    world = await start_leased_node()
+    proxy = ProxyProcess(world, FakeResponse().emit(b"some"), FakeResponse().emit(b"all").end())
+    append = world.streams.append
 
-def test_response_of_dead_recorder_keeps_error_outcome_after_abort() -> None:
-    async def main() -> None:
-        world = await start_leased_node()
-        proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+    async def reject_data(command: Append) -> object:
+        return ProducerFenced(1) if command.producer else await append(command)
+
+    world.streams.append = reject_data  # type: ignore[method-assign, assignment]
+    for _ in range(2):
         url = await proxy.create_response()
-        await settle()
-        await proxy.kill()
-        await asyncio.sleep(DETECTION_TIMEOUT_S)
-        assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
-        assert (await peer.request(f"GET {url}&offset=-1&live=sse")).header(b"upstream-outcome") == b"error"
-        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
-
-    simulate(main)
+        await asyncio.sleep(1)
+        assert outcome(await proxy.request(f"GET {url}")) == (b"", b"error", b"true")
 
 
-def test_closes_aborted_body_of_dead_recorder() -> None:
+async def test_live_read_ends_when_recorder_dies() -> None:
+    world = await start_leased_node()
+    proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+    url = await proxy.create_response()
+    live = await peer.start_request(f"GET {url}&offset=-1&live=sse")
+    await asyncio.sleep(30)  # The recorder is alive, so the response stays open.
+    assert not live.done
+    await proxy.kill()
+    async with asyncio.timeout(DETECTION_TIMEOUT_S):
+        await live.finish()
+    assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
+
+
+async def test_response_of_dead_recorder_keeps_error_outcome_after_abort() -> None:
+    world = await start_leased_node()
+    proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+    url = await proxy.create_response()
+    await settle()
+    await proxy.kill()
+    await asyncio.sleep(DETECTION_TIMEOUT_S)
+    assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
+    assert (await peer.request(f"GET {url}&offset=-1&live=sse")).header(b"upstream-outcome") == b"error"
+    assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
+
+
+async def test_closes_aborted_body_of_dead_recorder() -> None:
     """Regression: the outcome was already recorded, so no process ever closed the body."""
-
-    async def main() -> None:
-        world = await start_leased_node()
-        proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
-        url = await proxy.create_response()
-        await settle()
-        await proxy.kill()
-        assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
-        assert outcome(await peer.request(f"GET {url}"))[1:] == (b"aborted", None)
-        live = await peer.start_request(f"GET {url}&offset=-1&live=sse")
-        async with asyncio.timeout(DETECTION_TIMEOUT_S):
-            await live.finish()
-        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"aborted", b"true")
-
-    simulate(main)
+    world = await start_leased_node()
+    proxy, peer = ProxyProcess(world, FakeResponse().emit(b"some")), ProxyProcess(world, seed=2)
+    url = await proxy.create_response()
+    await settle()
+    await proxy.kill()
+    assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
+    assert outcome(await peer.request(f"GET {url}"))[1:] == (b"aborted", None)
+    live = await peer.start_request(f"GET {url}&offset=-1&live=sse")
+    async with asyncio.timeout(DETECTION_TIMEOUT_S):
+        await live.finish()
+    assert outcome(await peer.request(f"GET {url}")) == (b"some", b"aborted", b"true")
 
 
-def test_any_process_can_abort() -> None:
-    async def main() -> None:
-        world = await start_leased_node()
-        upstream = FakeResponse().emit(b"some")
-        proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
-        url = await proxy.create_response()
-        await settle()
-        assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
-        await settle()
-        assert upstream.closed
-        assert outcome(await peer.request(f"GET {url}")) == (b"some", b"aborted", b"true")
-
-    simulate(main)
+async def test_any_process_can_abort() -> None:
+    world = await start_leased_node()
+    upstream = FakeResponse().emit(b"some")
+    proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
+    url = await proxy.create_response()
+    await settle()
+    assert (await peer.request(f"PATCH {url}&action=abort")).status == 204
+    await settle()
+    assert upstream.closed
+    assert outcome(await peer.request(f"GET {url}")) == (b"some", b"aborted", b"true")
 
 
-def test_records_exactly_once_despite_cluster_errors() -> None:
-    async def main() -> None:
-        world = await start_leased_node()
-        upstream = FakeResponse()
-        proxy = ProxyProcess(world, upstream)
-        url = await proxy.create_response()
-        append, failures = world.streams.append, [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
+async def test_records_exactly_once_despite_cluster_errors() -> None:
+    world = await start_leased_node()
+    upstream = FakeResponse()
+    proxy = ProxyProcess(world, upstream)
+    url = await proxy.create_response()
+    append, failures = world.streams.append, [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
 
-        def flaky_append(command: Append) -> object:
-            error = failures.pop() if failures else None
-            if error is None or isinstance(error, OutcomeUnknown):
-                stored = append(command)
-                if error is None:
-                    return stored
-            raise error
+    def flaky_append(command: Append) -> object:
+        error = failures.pop() if failures else None
+        if error is None or isinstance(error, OutcomeUnknown):
+            stored = append(command)
+            if error is None:
+                return stored
+        raise error
 
-        world.streams.append = flaky_append  # type: ignore[method-assign, assignment]
-        for index in range(8):
-            upstream.emit(b"%d" % index)
-            await asyncio.sleep(1)
-        upstream.end()
-        await asyncio.sleep(10)
-        assert outcome(await proxy.request(f"GET {url}")) == (b"01234567", b"complete", b"true")
-
-    simulate(main)
+    world.streams.append = flaky_append  # type: ignore[method-assign, assignment]
+    for index in range(8):
+        upstream.emit(b"%d" % index)
+        await asyncio.sleep(1)
+    upstream.end()
+    await asyncio.sleep(10)
+    assert outcome(await proxy.request(f"GET {url}")) == (b"01234567", b"complete", b"true")
 
 
 @pytest.mark.parametrize("rest", [[], [b"more"]], ids=["heartbeat", "append"])
-def test_recorder_stops_after_losing_lease(rest: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        world = await start_leased_node()
-        upstream = FakeResponse().emit(b"some")
-        proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
-        url = await proxy.create_response()
-        with monkeypatch.context() as patch:
-            patch.setattr(world.streams, "renew_lease", Mock(side_effect=Unavailable("no leader")))
-            await asyncio.sleep(DETECTION_TIMEOUT_S)
-            assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
-            upstream.emit(*rest)
-            await settle()
-        await asyncio.sleep(2)
-        assert upstream.closed
+async def test_recorder_stops_after_losing_lease(rest: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await start_leased_node()
+    upstream = FakeResponse().emit(b"some")
+    proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
+    url = await proxy.create_response()
+    with monkeypatch.context() as patch:
+        patch.setattr(world.streams, "renew_lease", Mock(side_effect=Unavailable("no leader")))
+        await asyncio.sleep(DETECTION_TIMEOUT_S)
         assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
-
-    simulate(main)
-
-
-def test_applies_backpressure_to_upstream() -> None:
-    async def main() -> None:
-        world = await start_leased_node()
-        upstream = FakeResponse()
-        proxy = ProxyProcess(world, upstream)
-        url = await proxy.create_response()
+        upstream.emit(*rest)
         await settle()
-        world.disk.hold = True
-        upstream.emit(*[b"x" * 10_000] * 100).end()
-        await settle()
-        assert upstream.chunks_read < 20
-        world.disk.release()
-        await asyncio.sleep(5)
-        assert outcome(await proxy.request(f"GET {url}")) == (b"x" * 1_000_000, b"complete", b"true")
-
-    simulate(main)
+    await asyncio.sleep(2)
+    assert upstream.closed
+    assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
 
 
-def test_shutdown_completes_or_fails_responses_in_flight() -> None:
-    async def main() -> None:
-        world = await start_leased_node()
-        fast, slow = FakeResponse().emit(b"some"), FakeResponse().emit(b"some")
-        proxy, peer = ProxyProcess(world, fast, slow), ProxyProcess(world, seed=2)
-        urls = [await proxy.create_response(), await proxy.create_response()]
-        proxy.app.drain()
-        shutdown = asyncio.ensure_future(proxy.proxy.finish(10))
-        await asyncio.sleep(5)
-        fast.emit(b" more").end()
-        assert (await proxy.request("POST /v1/proxy")).status == 401
-        await asyncio.sleep(4)
-        assert not shutdown.done()
-        await asyncio.sleep(1)
-        assert shutdown.done()
-        assert [outcome(await peer.request(f"GET {url}")) for url in urls] == [
-            (b"some more", b"complete", b"true"),
-            (b"some", b"error", b"true"),
-        ]
+async def test_applies_backpressure_to_upstream() -> None:
+    world = await start_leased_node()
+    upstream = FakeResponse()
+    proxy = ProxyProcess(world, upstream)
+    url = await proxy.create_response()
+    await settle()
+    world.disk.hold = True
+    upstream.emit(*[b"x" * 10_000] * 100).end()
+    await settle()
+    assert upstream.chunks_read < 20
+    world.disk.release()
+    await asyncio.sleep(5)
+    assert outcome(await proxy.request(f"GET {url}")) == (b"x" * 1_000_000, b"complete", b"true")
 
-    simulate(main)
+
+async def test_shutdown_completes_or_fails_responses_in_flight() -> None:
+    world = await start_leased_node()
+    fast, slow = FakeResponse().emit(b"some"), FakeResponse().emit(b"some")
+    proxy, peer = ProxyProcess(world, fast, slow), ProxyProcess(world, seed=2)
+    urls = [await proxy.create_response(), await proxy.create_response()]
+    proxy.app.drain()
+    shutdown = asyncio.ensure_future(proxy.proxy.finish(10))
+    await asyncio.sleep(5)
+    fast.emit(b" more").end()
+    assert (await proxy.request("POST /v1/proxy")).status == 401
+    await asyncio.sleep(4)
+    assert not shutdown.done()
+    await asyncio.sleep(1)
+    assert shutdown.done()
+    assert [outcome(await peer.request(f"GET {url}")) for url in urls] == [
+        (b"some more", b"complete", b"true"),
+        (b"some", b"error", b"true"),
+    ]

@@ -18,52 +18,48 @@ from tests.cluster.features.proxy.servers import (
 )
 from tests.regression.http_helpers import sse_events
 from tests.support import asgi
-from tests.support.virtual_time_node import WALL_START_MS, create, settle, simulate, start_node
+from tests.support.virtual_time_node import WALL_START_MS, create, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 FAR_FUTURE_S = WALL_START_MS // 1000 + 10**6
 UNKNOWN_ID = "00000000-0000-4000-8000-000000000001"
 SECRET_QUERY = f"?secret={SECRET}"
 
 
-def test_response_is_readable_live_and_after_completion() -> None:
-    async def main() -> None:
-        upstream = FakeResponse().emit(b"data: Hel")
-        proxy = ProxyProcess(await start_node(), upstream)
-        created = await proxy.request(f"{CREATE_REQUEST}\nUpstream-Authorization: Bearer sk\nContent-Type: a/b\n\n{{}}")
-        assert (created.status, created.body) == (201, b"")
-        assert created.header(b"upstream-content-type") == b"text/event-stream"
-        [(method, url, headers, body)] = proxy.upstream.requests
-        assert (method, url, body) == ("POST", "http://model/chat", b"{}")
-        assert headers == {b"authorization": b"Bearer sk", b"content-type": b"a/b"}
-        live = await proxy.start_request(f"GET {location_of(created)}&offset=-1&live=sse")
-        assert live.header(b"stream-sse-data-encoding") == b"base64"
-        upstream.emit(b"lo\n\n").end()
-        await live.finish()
-        data = b"".join(base64.b64decode(text) for kind, text in sse_events(live) if kind == "data")
-        assert data == b"data: Hello\n\n"
-        read = await proxy.request(f"GET {location_of(created)}&offset=-1")
-        assert (read.status, read.body) == (200, b"data: Hello\n\n")
-        assert read.header(b"content-type") == b"application/octet-stream"
-        assert read.header(b"upstream-content-type") == b"text/event-stream"
-        assert read.header(b"upstream-outcome") == b"complete"
-        assert read.header(b"stream-closed") == b"true"
-
-    simulate(main)
+async def test_response_is_readable_live_and_after_completion() -> None:
+    upstream = FakeResponse().emit(b"data: Hel")
+    proxy = ProxyProcess(await start_node(), upstream)
+    created = await proxy.request(f"{CREATE_REQUEST}\nUpstream-Authorization: Bearer sk\nContent-Type: a/b\n\n{{}}")
+    assert (created.status, created.body) == (201, b"")
+    assert created.header(b"upstream-content-type") == b"text/event-stream"
+    [(method, url, headers, body)] = proxy.upstream.requests
+    assert (method, url, body) == ("POST", "http://model/chat", b"{}")
+    assert headers == {b"authorization": b"Bearer sk", b"content-type": b"a/b"}
+    live = await proxy.start_request(f"GET {location_of(created)}&offset=-1&live=sse")
+    assert live.header(b"stream-sse-data-encoding") == b"base64"
+    upstream.emit(b"lo\n\n").end()
+    await live.finish()
+    data = b"".join(base64.b64decode(text) for kind, text in sse_events(live) if kind == "data")
+    assert data == b"data: Hello\n\n"
+    read = await proxy.request(f"GET {location_of(created)}&offset=-1")
+    assert (read.status, read.body) == (200, b"data: Hello\n\n")
+    assert read.header(b"content-type") == b"application/octet-stream"
+    assert read.header(b"upstream-content-type") == b"text/event-stream"
+    assert read.header(b"upstream-outcome") == b"complete"
+    assert read.header(b"stream-closed") == b"true"
 
 
-def test_flushes_single_token_immediately() -> None:
-    async def main() -> None:
-        upstream = FakeResponse()
-        world = await start_node()
-        proxy = ProxyProcess(world, upstream)
-        live = await proxy.start_request(f"GET {await proxy.create_response()}&offset=-1&live=long-poll")
-        started_ms = world.clock.monotonic_ms()
-        upstream.emit(b"a")
-        await live.finish()
-        assert live.body == b"a"
-        assert world.clock.monotonic_ms() - started_ms < 5
-
-    simulate(main)
+async def test_flushes_single_token_immediately() -> None:
+    upstream = FakeResponse()
+    world = await start_node()
+    proxy = ProxyProcess(world, upstream)
+    live = await proxy.start_request(f"GET {await proxy.create_response()}&offset=-1&live=long-poll")
+    started_ms = world.clock.monotonic_ms()
+    upstream.emit(b"a")
+    await live.finish()
+    assert live.body == b"a"
+    assert world.clock.monotonic_ms() - started_ms < 5
 
 
 REJECTED_REQUESTS = [
@@ -98,27 +94,21 @@ REJECTED_REQUESTS = [
 
 
 @pytest.mark.parametrize(("request_", "expected"), REJECTED_REQUESTS)
-def test_rejects_invalid_or_unauthorized_requests(request_: str, expected: str) -> None:
-    async def main() -> None:
-        proxy = ProxyProcess(await start_node())
-        assert asgi.format_response(await proxy.request(request_)).startswith(expected)
-        assert proxy.upstream.requests == []
-
-    simulate(main)
+async def test_rejects_invalid_or_unauthorized_requests(request_: str, expected: str) -> None:
+    proxy = ProxyProcess(await start_node())
+    assert asgi.format_response(await proxy.request(request_)).startswith(expected)
+    assert proxy.upstream.requests == []
 
 
-def test_head_requires_secret() -> None:
-    async def main() -> None:
-        proxy = ProxyProcess(await start_node(), FakeResponse().emit(b"x").end())
-        url = await proxy.create_response()
-        assert (await proxy.request(f"HEAD {url}")).status == 401
-        await settle()
-        response = await proxy.request(f"HEAD {url.partition('?')[0]}{SECRET_QUERY}")
-        assert (response.status, response.header(b"upstream-outcome")) == (200, b"complete")
-        assert response.header(b"stream-closed") == b"true"
-        assert (await proxy.request(f"HEAD /v1/proxy/{UNKNOWN_ID}{SECRET_QUERY}")).status == 404
-
-    simulate(main)
+async def test_head_requires_secret() -> None:
+    proxy = ProxyProcess(await start_node(), FakeResponse().emit(b"x").end())
+    url = await proxy.create_response()
+    assert (await proxy.request(f"HEAD {url}")).status == 401
+    await settle()
+    response = await proxy.request(f"HEAD {url.partition('?')[0]}{SECRET_QUERY}")
+    assert (response.status, response.header(b"upstream-outcome")) == (200, b"complete")
+    assert response.header(b"stream-closed") == b"true"
+    assert (await proxy.request(f"HEAD /v1/proxy/{UNKNOWN_ID}{SECRET_QUERY}")).status == 404
 
 
 UPSTREAM_FAILURES: list[tuple[Any, int, dict[bytes, bytes], bytes]] = [
@@ -143,124 +133,100 @@ UPSTREAM_FAILURES: list[tuple[Any, int, dict[bytes, bytes], bytes]] = [
 @pytest.mark.parametrize(
     ("upstream", "code", "headers", "body"), UPSTREAM_FAILURES, ids=["429", "500", "302", "timeout", "refused"]
 )
-def test_reports_upstream_failure_without_recording(
+async def test_reports_upstream_failure_without_recording(
     upstream: Any, code: int, headers: dict[bytes, bytes], body: bytes
 ) -> None:
-    async def main() -> None:
-        world = await start_node()
-        proxy = ProxyProcess(world, upstream)
-        created = await proxy.request(CREATE_REQUEST)
-        assert (created.status, created.body[: len(body)]) == (code, body)
-        assert dict(created.response_headers).items() >= headers.items()
-        assert (await world.streams.list_streams("__ds/proxy/", "", 10)).streams == []
-        assert getattr(upstream, "closed", True)
-
-    simulate(main)
+    world = await start_node()
+    proxy = ProxyProcess(world, upstream)
+    created = await proxy.request(CREATE_REQUEST)
+    assert (created.status, created.body[: len(body)]) == (code, body)
+    assert dict(created.response_headers).items() >= headers.items()
+    assert (await world.streams.list_streams("__ds/proxy/", "", 10)).streams == []
+    assert getattr(upstream, "closed", True)
 
 
-def test_storage_error_closes_upstream_response() -> None:
-    async def main() -> None:
-        world = await start_node()
-        upstream = FakeResponse()
-        proxy = ProxyProcess(world, upstream)
+async def test_storage_error_closes_upstream_response() -> None:
+    world = await start_node()
+    upstream = FakeResponse()
+    proxy = ProxyProcess(world, upstream)
 
-        def reject(_: object) -> Any:
-            raise Unavailable("no leader")
+    def reject(_: object) -> Any:
+        raise Unavailable("no leader")
 
-        world.streams.create = reject  # type: ignore[method-assign, assignment]
-        created = await proxy.request(CREATE_REQUEST)
-        assert asgi.format_response(created).startswith("502 STORAGE_ERROR: ")
-        assert created.header(b"upstream-status") == b"502"
-        assert upstream.closed
-
-    simulate(main)
+    world.streams.create = reject  # type: ignore[method-assign, assignment]
+    created = await proxy.request(CREATE_REQUEST)
+    assert asgi.format_response(created).startswith("502 STORAGE_ERROR: ")
+    assert created.header(b"upstream-status") == b"502"
+    assert upstream.closed
 
 
-def test_abort_keeps_recorded_data() -> None:
-    async def main() -> None:
-        upstream = FakeResponse().emit(b"one")
-        proxy = ProxyProcess(await start_node(), upstream)
-        url = await proxy.create_response()
-        live = await proxy.start_request(f"GET {url}&offset=-1&live=sse")
-        for _ in range(2):
-            assert (await proxy.request(f"PATCH {url}&action=abort")).status == 204
-        await live.finish()
-        assert upstream.closed
-        read = await proxy.request(f"GET {url}")
-        assert (read.body, read.header(b"upstream-outcome")) == (b"one", b"aborted")
-        assert (await proxy.request(f"PATCH {signed_url(UNKNOWN_ID, FAR_FUTURE_S)}&action=abort")).status == 204
-
-    simulate(main)
+async def test_abort_keeps_recorded_data() -> None:
+    upstream = FakeResponse().emit(b"one")
+    proxy = ProxyProcess(await start_node(), upstream)
+    url = await proxy.create_response()
+    live = await proxy.start_request(f"GET {url}&offset=-1&live=sse")
+    for _ in range(2):
+        assert (await proxy.request(f"PATCH {url}&action=abort")).status == 204
+    await live.finish()
+    assert upstream.closed
+    read = await proxy.request(f"GET {url}")
+    assert (read.body, read.header(b"upstream-outcome")) == (b"one", b"aborted")
+    assert (await proxy.request(f"PATCH {signed_url(UNKNOWN_ID, FAR_FUTURE_S)}&action=abort")).status == 204
 
 
-def test_delete_stops_recording() -> None:
-    async def main() -> None:
-        world = await start_node()
-        upstream = FakeResponse().emit(b"one")
-        proxy = ProxyProcess(world, upstream)
-        url = await proxy.create_response()
-        for _ in range(2):
-            assert (await proxy.request(f"DELETE {url.partition('?')[0]}{SECRET_QUERY}")).status == 204
-        await settle()
-        assert upstream.closed
-        assert asgi.format_response(await proxy.request(f"GET {url}")).startswith("404 STREAM_NOT_FOUND: ")
-
-    simulate(main)
+async def test_delete_stops_recording() -> None:
+    world = await start_node()
+    upstream = FakeResponse().emit(b"one")
+    proxy = ProxyProcess(world, upstream)
+    url = await proxy.create_response()
+    for _ in range(2):
+        assert (await proxy.request(f"DELETE {url.partition('?')[0]}{SECRET_QUERY}")).status == 204
+    await settle()
+    assert upstream.closed
+    assert asgi.format_response(await proxy.request(f"GET {url}")).startswith("404 STREAM_NOT_FOUND: ")
 
 
-def test_response_expires_with_signed_url() -> None:
-    async def main() -> None:
-        world = await start_node()
-        proxy = ProxyProcess(world, FakeResponse().emit(b"one").end(), ttl_s=60)
-        url = await proxy.create_response()
-        await asyncio.sleep(58)
-        assert (await proxy.request(f"GET {url}")).status == 200
-        await asyncio.sleep(3)
-        assert asgi.format_response(await proxy.request(f"GET {url}")).startswith("401 SIGNATURE_EXPIRED: ")
-        assert asgi.format_response(await proxy.request(f"GET {url.partition('?')[0]}{SECRET_QUERY}")).startswith(
-            "404 STREAM_NOT_FOUND: "
-        )
-
-    simulate(main)
+async def test_response_expires_with_signed_url() -> None:
+    world = await start_node()
+    proxy = ProxyProcess(world, FakeResponse().emit(b"one").end(), ttl_s=60)
+    url = await proxy.create_response()
+    await asyncio.sleep(58)
+    assert (await proxy.request(f"GET {url}")).status == 200
+    await asyncio.sleep(3)
+    assert asgi.format_response(await proxy.request(f"GET {url}")).startswith("401 SIGNATURE_EXPIRED: ")
+    assert asgi.format_response(await proxy.request(f"GET {url.partition('?')[0]}{SECRET_QUERY}")).startswith(
+        "404 STREAM_NOT_FOUND: "
+    )
 
 
-def test_listing_hides_proxy_streams() -> None:
-    async def main() -> None:
-        world = await start_node()
-        proxy = ProxyProcess(world, *[FakeResponse().end() for _ in range(3)])
-        for path in ("__a", "__ds0", "b"):
-            await world.streams.create(create(path))
-        for _ in range(3):
-            await proxy.create_response()
-        for limit in (1, 2, 10):
-            streams = (await world.streams.list_streams("", "", limit)).streams
-            assert [stream.path for stream in streams] == ["__a", "__ds0", "b"][:limit]
-        assert len((await world.streams.list_streams("__ds/proxy/", "", 10)).streams) == 6
-        assert (await proxy.request("GET /v1/stream/?prefix=__ds/")).status == 404
-
-    simulate(main)
-
-
-def test_clients_cannot_access_proxy_streams_directly() -> None:
-    async def main() -> None:
-        proxy = ProxyProcess(await start_node(), FakeResponse().emit(b"one").end())
-        response_id = (await proxy.create_response()).removeprefix("/v1/proxy/").partition("?")[0]
-        for method in ("POST", "PUT", "DELETE", "GET"):
-            rejected = await proxy.request(f"{method} /v1/stream/__ds/proxy/{response_id}\nContent-Type: a/b\n\nx")
-            assert rejected.status == 404
-
-    simulate(main)
-
-
-def test_rejects_requests_over_limit_with_retry_after() -> None:
-    async def main() -> None:
-        proxy = ProxyProcess(await start_node(), FakeResponse(), FakeResponse().end(), max_requests=1)
-        url = await proxy.create_response()
-        rejected = await proxy.request(CREATE_REQUEST)
-        assert rejected.status in {429, 503}
-        assert rejected.header(b"retry-after") is not None
-        await proxy.request(f"PATCH {url}&action=abort")
-        await settle()
+async def test_listing_hides_proxy_streams() -> None:
+    world = await start_node()
+    proxy = ProxyProcess(world, *[FakeResponse().end() for _ in range(3)])
+    for path in ("__a", "__ds0", "b"):
+        await world.streams.create(create(path))
+    for _ in range(3):
         await proxy.create_response()
+    for limit in (1, 2, 10):
+        streams = (await world.streams.list_streams("", "", limit)).streams
+        assert [stream.path for stream in streams] == ["__a", "__ds0", "b"][:limit]
+    assert len((await world.streams.list_streams("__ds/proxy/", "", 10)).streams) == 6
+    assert (await proxy.request("GET /v1/stream/?prefix=__ds/")).status == 404
 
-    simulate(main)
+
+async def test_clients_cannot_access_proxy_streams_directly() -> None:
+    proxy = ProxyProcess(await start_node(), FakeResponse().emit(b"one").end())
+    response_id = (await proxy.create_response()).removeprefix("/v1/proxy/").partition("?")[0]
+    for method in ("POST", "PUT", "DELETE", "GET"):
+        rejected = await proxy.request(f"{method} /v1/stream/__ds/proxy/{response_id}\nContent-Type: a/b\n\nx")
+        assert rejected.status == 404
+
+
+async def test_rejects_requests_over_limit_with_retry_after() -> None:
+    proxy = ProxyProcess(await start_node(), FakeResponse(), FakeResponse().end(), max_requests=1)
+    url = await proxy.create_response()
+    rejected = await proxy.request(CREATE_REQUEST)
+    assert rejected.status in {429, 503}
+    assert rejected.header(b"retry-after") is not None
+    await proxy.request(f"PATCH {url}&action=abort")
+    await settle()
+    await proxy.create_response()

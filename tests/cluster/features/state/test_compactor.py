@@ -3,7 +3,8 @@
 import asyncio
 import json
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -28,7 +29,9 @@ from durable_streams_cluster.streams.compaction import TOMBSTONE_RETENTION_MS
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
-from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, content, create, simulate
+from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, content, create
+
+pytestmark = pytest.mark.loop("virtual")
 
 JSON = "application/json"
 PATH = "rooms/1"
@@ -56,16 +59,14 @@ class StateWorld(World):
             await asyncio.sleep(0.01)
 
 
-def run_scenario(main: Callable[[StateWorld], Awaitable[None]], policy: str = "rooms/ compact-state=2KiB") -> None:
-    async def run() -> None:
-        world = StateWorld(policy)
-        await world.driver.start(world.streams.expiry)
-        await world.streams.create(replace(create(PATH), content_type=JSON))
-        task = asyncio.ensure_future(world.compactor.queue.run())
-        await main(world)
-        task.cancel()
-
-    simulate(run)
+@asynccontextmanager
+async def running_compactor(policy: str = "rooms/ compact-state=2KiB") -> AsyncIterator[StateWorld]:
+    world = StateWorld(policy)
+    await world.driver.start(world.streams.expiry)
+    await world.streams.create(replace(create(PATH), content_type=JSON))
+    task = asyncio.ensure_future(world.compactor.queue.run())
+    yield world
+    task.cancel()
 
 
 def json_append(body: bytes) -> Append:
@@ -113,8 +114,8 @@ async def fill(world: StateWorld, count: int = 200) -> list[Offset]:
     return [await write(world, build_change("upsert", "t", str(n % 5), {"n": n, "x": "x" * 50})) for n in range(count)]
 
 
-def test_drops_superseded_events_and_keeps_offsets_valid() -> None:
-    async def main(world: StateWorld) -> None:
+async def test_drops_superseded_events_and_keeps_offsets_valid() -> None:
+    async with running_compactor() as world:
         offsets = await fill(world)
         expected, before = await read(world)
         meta = await compact(world)
@@ -127,11 +128,9 @@ def test_drops_superseded_events_and_keeps_offsets_valid() -> None:
             remaining_rows = (await read(world, offset))[0]
             assert remaining_rows == {key: value for key, value in expected.items() if value["n"] > number}
 
-    run_scenario(main)
 
-
-def test_compacts_again_after_enough_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_compacts_again_after_enough_new_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_compactor() as world:
         monkeypatch.setattr(prefix_rewriter, "PART_RECORDS", 2)
         await fill(world)
         first = await compact(world)
@@ -147,11 +146,9 @@ def test_compacts_again_after_enough_new_data(monkeypatch: pytest.MonkeyPatch) -
         assert (await read(world)) == (expected, second.own_data_bytes)
         assert count_records(world) == 6
 
-    run_scenario(main)
 
-
-def test_keeps_events_younger_than_one_minute() -> None:
-    async def main(world: StateWorld) -> None:
+async def test_keeps_events_younger_than_one_minute() -> None:
+    async with running_compactor() as world:
         await fill(world)
         assert (await compact(world, after_s=50)).compacted_prefix is None
         await fill(world, 20)
@@ -159,11 +156,9 @@ def test_keeps_events_younger_than_one_minute() -> None:
         assert meta.compacted_prefix is not None
         assert count_records(world) == 5 + 20
 
-    run_scenario(main)
 
-
-def test_drops_deletion_after_one_day() -> None:
-    async def main(world: StateWorld) -> None:
+async def test_drops_deletion_after_one_day() -> None:
+    async with running_compactor() as world:
         offsets = [await write(world, build_change("insert", "t", "gone", {}))]
         offsets += [await write(world, build_change("delete", "t", "gone")), *await fill(world)]
         await compact(world)
@@ -176,12 +171,10 @@ def test_drops_deletion_after_one_day() -> None:
         assert (await read(world, first_offset))[0] == (await read(world))[0]
         assert len((await read(world))[0]) == 5
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("first_operation", ["insert", "delete"])
-def test_deleted_rows_do_not_accumulate(first_operation: str) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_deleted_rows_do_not_accumulate(first_operation: str) -> None:
+    async with running_compactor() as world:
         await write(world, build_change(first_operation, "t", "1", {}))  # type: ignore[arg-type]
         await fill(world, 30)
         await compact(world)
@@ -196,11 +189,9 @@ def test_deleted_rows_do_not_accumulate(first_operation: str) -> None:
         assert max(deletion_counts) <= 80, "at most two days of deletions are kept"
         assert len((await read(world))[0]) == 5
 
-    run_scenario(main)
 
-
-def test_storage_error_stops_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_storage_error_stops_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_compactor() as world:
         await fill(world)
 
         def fail_read(*_: object) -> None:
@@ -211,11 +202,9 @@ def test_storage_error_stops_node(monkeypatch: pytest.MonkeyPatch) -> None:
         await world.compact_due_streams()
         assert [type(error) for error in world.fatal] == [StorageError]
 
-    run_scenario(main)
 
-
-def test_small_index_budget_preserves_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_small_index_budget_preserves_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_compactor() as world:
         monkeypatch.setattr(compactor, "MAX_INDEX_BYTES", 20_000)
         for number in range(100):
             await write(world, build_change("insert", "t", str(number), {"x": "x" * 50}))
@@ -225,24 +214,20 @@ def test_small_index_budget_preserves_rows(monkeypatch: pytest.MonkeyPatch) -> N
         assert count_records(world) == 100
         assert (await read(world))[0] == expected
 
-    run_scenario(main)
 
-
-def test_keeps_non_event_messages() -> None:
-    async def main(world: StateWorld) -> None:
+async def test_keeps_non_event_messages() -> None:
+    async with running_compactor() as world:
         await write(world, {"say": "hi"}, build_change("upsert", "t", "1", {"n": 0, "x": ""}))
         await fill(world)
         await compact(world)
         assert (await content(world, PATH)).startswith(b'{"say": "hi"}{"type"')
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("interference", ["delete", "fork", "leadership lost", "disk full"])
-def test_interference_aborts_compaction(
+async def test_interference_aborts_compaction(
     interference: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def main(world: StateWorld) -> None:
+    async with running_compactor() as world:
         monkeypatch.setattr(prefix_rewriter, "PART_RECORDS", 1)
         await fill(world)
         expected, _ = await read(world)
@@ -276,11 +261,9 @@ def test_interference_aborts_compaction(
         assert (await compact(world)).draft is None, "the unfinished compaction is discarded"
         assert count_records(world) == (200 if interference == "fork" else 6)
 
-    run_scenario(main)
 
-
-def test_retries_proposal_when_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_retries_proposal_when_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_compactor() as world:
         await fill(world)
         propose, rejections_left = world.driver.group.propose, [3]
 
@@ -292,8 +275,6 @@ def test_retries_proposal_when_overloaded(monkeypatch: pytest.MonkeyPatch) -> No
 
         monkeypatch.setattr(world.driver.group, "propose", propose_when_overloaded)
         assert (await compact(world)).compacted_prefix is not None
-
-    run_scenario(main)
 
 
 HUGE_NUMBER = "1" * 5000
@@ -312,8 +293,8 @@ HUGE_NUMBER = "1" * 5000
         ",".join(["1"] * 100_000),
     ],
 )
-def test_unusual_messages_preserve_rows(unusual: str) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_unusual_messages_preserve_rows(unusual: str) -> None:
+    async with running_compactor() as world:
         await fill(world)
         assert isinstance(await world.streams.append(json_append(unusual.encode())), Appended)
         await fill(world)
@@ -325,8 +306,6 @@ def test_unusual_messages_preserve_rows(unusual: str) -> None:
         assert isinstance(after, Page)
         assert after.size < page.size
         assert materialize_page(after) == materialize_page(page)
-
-    run_scenario(main)
 
 
 def materialize_page(page: Page) -> dict[bytes, bytes]:
@@ -340,17 +319,15 @@ def materialize_page(page: Page) -> dict[bytes, bytes]:
 @pytest.mark.parametrize(
     "policy", ["* compact-state=2KiB, rooms/ event-offsets=off", "rooms/ compact-state=4MiB, rooms/1 ttl=1d"]
 )
-def test_only_longest_prefix_policy_applies(policy: str) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_only_longest_prefix_policy_applies(policy: str) -> None:
+    async with running_compactor(policy) as world:
         assert (await compact(world)).compacted_prefix is None, "the stream is empty"
         await fill(world)
         assert (await compact(world)).compacted_prefix is None
 
-    run_scenario(main, policy)
 
-
-def test_fork_of_compacted_stream_can_be_read_and_trimmed(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_fork_of_compacted_stream_can_be_read_and_trimmed(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_compactor("rooms/ compact-state=2KiB, forks/ retain-age=60s") as world:
         await fill(world)
         await compact(world)
         await fill(world)
@@ -371,25 +348,19 @@ def test_fork_of_compacted_stream_can_be_read_and_trimmed(monkeypatch: pytest.Mo
         )
         assert isinstance(await reading, Page), "a read in flight completes despite the deletion"
 
-    run_scenario(main, "rooms/ compact-state=2KiB, forks/ retain-age=60s")
 
-
-def test_skips_stream_until_it_grows(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_skips_stream_until_it_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_compactor() as world:
         await write(world, build_change("insert", "t", "1", {"x": "x" * 5000}))
         await compact(world)
         monkeypatch.setattr(retention, "trim_position_by_age", None)
         assert (await compact(world)).compacted_prefix is None
 
-    run_scenario(main)
 
-
-def test_ignores_streams_without_policy() -> None:
-    async def main(world: StateWorld) -> None:
+async def test_ignores_streams_without_policy() -> None:
+    async with running_compactor("halls/ compact-state=2KiB") as world:
         await fill(world)
         assert (await compact(world)).compacted_prefix is None
-
-    run_scenario(main, "halls/ compact-state=2KiB")
 
 
 @pytest.mark.parametrize(
@@ -407,8 +378,8 @@ def test_ignores_streams_without_policy() -> None:
         ({"headers": {"operation": None, "control": "reset"}}, "at `$[1].headers.operation`"),
     ],
 )
-def test_validation_policy_rejects_invalid_events(event: Any, message: str) -> None:
-    async def main(world: StateWorld) -> None:
+async def test_validation_policy_rejects_invalid_events(event: Any, message: str) -> None:
+    async with running_compactor("rooms/ validate-state-events=on") as world:
         valid_event = build_change("insert", "t", "1", {}, headers={"txid": "x", "more": 1})
         before = await write(world, valid_event, {"headers": {"control": "reset"}})
         with pytest.raises(BadRequest) as caught:
@@ -418,15 +389,12 @@ def test_validation_policy_rejects_invalid_events(event: Any, message: str) -> N
         await world.streams.create(create("rooms/text"))
         assert isinstance(await world.streams.append(append("rooms/text", b"anything")), Appended)
 
-    run_scenario(main, "rooms/ validate-state-events=on")
-
 
 @pytest.mark.parametrize("is_valid", [True, False])
-def test_validation_of_large_append_delays_only_its_own_stream(is_valid: bool) -> None:
+async def test_validation_of_large_append_delays_only_its_own_stream(is_valid: bool) -> None:
     reset = b'{"headers":{"control":"reset"}}'
     large = b",".join([reset] * 20_000 + [reset if is_valid else b"1"])
-
-    async def main(world: StateWorld) -> None:
+    async with running_compactor("rooms/ validate-state-events=on") as world:
         results = list[object]()
         large_write = world.streams.append(json_append(large))
         large_write.add_done_callback(results.append)
@@ -440,22 +408,18 @@ def test_validation_of_large_append_delays_only_its_own_stream(is_valid: bool) -
             with pytest.raises(BadRequest, match=r"at `\$\[20000\]`"):
                 await large_write
 
-    run_scenario(main, "rooms/ validate-state-events=on")
 
-
-def test_validation_policy_rejects_fork_of_unvalidated_stream() -> None:
-    async def main(world: StateWorld) -> None:
+async def test_validation_policy_rejects_fork_of_unvalidated_stream() -> None:
+    async with running_compactor("rooms/ validate-state-events=on") as world:
         await world.streams.create(replace(create("other"), content_type=JSON, body=b"1"))
         fork = replace(create("rooms/fork"), content_type=None)
         with pytest.raises(BadRequest, match="validate-state-events"):
             await world.streams.create(replace(fork, fork=Fork("other", None, 0)))
         assert isinstance(await world.streams.create(replace(fork, fork=Fork(PATH, None, 0))), Created)
 
-    run_scenario(main, "rooms/ validate-state-events=on")
 
-
-def test_tolerates_concurrent_fork_and_delete() -> None:
-    async def main(world: StateWorld) -> None:
+async def test_tolerates_concurrent_fork_and_delete() -> None:
+    async with running_compactor() as world:
         for iterations in (0, 1, 2, 3, 5, 8, 12, 20, 40):
             path = f"rooms/{iterations + 2}"
             await world.streams.create(replace(create(path), content_type=JSON))
@@ -473,11 +437,9 @@ def test_tolerates_concurrent_fork_and_delete() -> None:
             await compacting
         assert ("state-compaction", "failed") not in world.metrics.background_task_errors
 
-    run_scenario(main)
 
-
-def test_surviving_events_keep_their_wall_times() -> None:
-    async def main(world: StateWorld) -> None:
+async def test_surviving_events_keep_their_wall_times() -> None:
+    async with running_compactor() as world:
         times_ms = []
         for round_number in range(3):  # The later compactions copy the records of the earlier ones.
             for number in range(60):
@@ -496,5 +458,3 @@ def test_surviving_events_keep_their_wall_times() -> None:
                 page = await world.streams.read(PATH, at)
                 assert isinstance(page, Page)
                 assert json.loads(page.bodies[0]) == {first: round_number}
-
-    run_scenario(main)

@@ -2,7 +2,8 @@
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from itertools import count
 from random import Random
@@ -18,7 +19,7 @@ from durable_streams_cluster.features.subscriptions.routes import JsonHandler, O
 from durable_streams_cluster.features.subscriptions.signing import Key, Keyring
 from durable_streams_cluster.features.subscriptions.wiring import SubscriptionComponents
 from durable_streams_cluster.streams.commands import Append, Create
-from tests.support.virtual_time_node import World, simulate, start_node
+from tests.support.virtual_time_node import World, start_node
 
 BASE_URL = "http://node.test/v1/stream"
 WEBHOOK_URL = "https://worker.test/hook"
@@ -144,13 +145,11 @@ async def respond_accepted(_: dict[str, Any]) -> WebhookResponse:
     return WebhookResponse(202, b"")
 
 
-def run_scenario(main: Callable[[SubscriptionNode], Awaitable[None]]) -> None:
-    async def run() -> None:
-        node = SubscriptionNode(await start_node())
-        await main(node)
-        node.stop()
-
-    simulate(run)
+@asynccontextmanager
+async def subscription_node() -> AsyncIterator[SubscriptionNode]:
+    node = SubscriptionNode(await start_node())
+    yield node
+    node.stop()
 
 
 def webhook_spec(**overrides: Any) -> dict[str, Any]:

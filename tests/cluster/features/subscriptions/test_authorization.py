@@ -2,7 +2,8 @@
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from hashlib import sha256
 from random import Random
@@ -32,7 +33,9 @@ from tests.cluster.features.subscriptions.harness import (
 from tests.cluster.grpc_api.test_auth import fail_fetch
 from tests.support.asgi import Exchange
 from tests.support.http_stack import http_app
-from tests.support.virtual_time_node import World, simulate, start_node
+from tests.support.virtual_time_node import World, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 SUBSCRIBER = ["read+subscribe:a/", "create+append:wake"]
 
@@ -93,19 +96,17 @@ class SecureNode(SubscriptionNode):
         self.authenticator.set_policy(make_policy(**overrides))
 
 
-def run_scenario(main: Callable[[SecureNode], Awaitable[None]], limits: str = "") -> None:
-    async def run() -> None:
-        node = SecureNode(await start_node(), make_policy(limits))
-        await node.write("wake")
-        await main(node)
-        node.stop()
-
-    simulate(run)
+@asynccontextmanager
+async def secure_node(limits: str = "") -> AsyncIterator[SecureNode]:
+    node = SecureNode(await start_node(), make_policy(limits))
+    await node.write("wake")
+    yield node
+    node.stop()
 
 
 @pytest.mark.parametrize("remaining_scopes", [None, ["read:a/"], ["subscribe:a/"], ["read+subscribe:a/b/"]])
-def test_revocation_suspends_webhook_and_keeps_cursors(remaining_scopes: list[str] | None) -> None:
-    async def main(node: SecureNode) -> None:
+async def test_revocation_suspends_webhook_and_keeps_cursors(remaining_scopes: list[str] | None) -> None:
+    async with secure_node() as node:
         await node.send("ada", "PUT", body=webhook_spec())
         await node.write("a/1", 1)
         await asyncio.sleep(1)
@@ -119,13 +120,11 @@ def test_revocation_suspends_webhook_and_keeps_cursors(remaining_scopes: list[st
         await asyncio.sleep(1)
         assert [stream["acked_offset"] for stream in node.deliveries[1][2]["streams"]] == [acked]
 
-    run_scenario(main)
 
-
-def test_revocation_stops_retries_and_queued_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_revocation_stops_retries_and_queued_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "MAX_IN_FLIGHT_PER_HOST", 1)
+    async with secure_node() as node:
 
-    async def main(node: SecureNode) -> None:
         async def fail_slowly(_: dict[str, Any]) -> WebhookResponse:
             await asyncio.sleep(5)
             return WebhookResponse(500, b"")
@@ -143,11 +142,9 @@ def test_revocation_stops_retries_and_queued_requests(monkeypatch: pytest.Monkey
         await asyncio.sleep(1)
         assert len(node.deliveries) == 5, "restoring the credential resumes its subscriptions"
 
-    run_scenario(main)
 
-
-def test_revocation_fences_callback_token_permanently() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_revocation_fences_callback_token_permanently() -> None:
+    async with secure_node() as node:
         node.webhook_handler = respond_accepted
         await node.send("ada", "PUT", body=webhook_spec())
         await node.write("a/1", 1)
@@ -160,11 +157,9 @@ def test_revocation_fences_callback_token_permanently() -> None:
         node.change_policy()
         assert await node.heartbeat(wake) == 409
 
-    run_scenario(main)
 
-
-def test_suspended_subscription_has_no_wake_events_or_claims_after_restart() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_suspended_subscription_has_no_wake_events_or_claims_after_restart() -> None:
+    async with secure_node() as node:
         await node.send("ada", "PUT", body=pull_spec())
         node.stop()
         restarted = SecureNode(node.world, make_policy(ada=None), seed=2)
@@ -176,11 +171,9 @@ def test_suspended_subscription_has_no_wake_events_or_claims_after_restart() -> 
         assert (await restarted.send("root", "POST", "sub/streams", {"streams": ["a/2"]}))[0] == 409
         restarted.stop()
 
-    run_scenario(main)
 
-
-def test_revoked_claimant_loses_its_lease() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_revoked_claimant_loses_its_lease() -> None:
+    async with secure_node() as node:
         await node.send("ada", "PUT", body=pull_spec(lease_ttl_ms=600_000))
         await node.write("a/1", 1)
         _, grant = await node.claim_as("eve")
@@ -191,11 +184,9 @@ def test_revoked_claimant_loses_its_lease() -> None:
         await asyncio.sleep(1)
         assert ((await node.claim_as("ada"))[0], await node.status()) == (200, "active")
 
-    run_scenario(main)
 
-
-def test_expiry_does_not_suspend_but_key_removal_does() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_expiry_does_not_suspend_but_key_removal_does() -> None:
+    async with secure_node() as node:
         token = mint_token("read+subscribe:a/", sub="ann")
         await node.send(token, "PUT", body=webhook_spec())
         await asyncio.sleep(100)
@@ -205,54 +196,43 @@ def test_expiry_does_not_suspend_but_key_removal_does() -> None:
         renewed = mint_token("read+subscribe:a/", SIGNING_KEY[::-1], sub="ann", exp=4_000_000_000)
         assert (await node.send(renewed, "PUT", body=webhook_spec()))[1]["status"] == "active"
 
-    run_scenario(main)
 
-
-def test_link_never_exceeds_the_credential_of_the_subscription() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_link_never_exceeds_the_credential_of_the_subscription() -> None:
+    async with secure_node() as node:
         narrow, wide = (mint_token(f"read+subscribe:{path}", sub="ann") for path in ("a/", "*"))
         await node.send(narrow, "PUT", body=webhook_spec())
         assert (await node.send("root", "POST", "sub/streams", {"streams": ["b"]}))[0] == 403
         assert (await node.send(wide, "POST", "sub/streams", {"streams": ["b"]}))[0] == 204
         assert await node.status() == "active"
 
-    run_scenario(main)
+
+async def test_enabling_authentication_suspends_subscriptions() -> None:
+    node = SubscriptionNode(await start_node())
+    await node.request("create", body=webhook_spec())
+    node.stop()
+    restarted = SecureNode(node.world, make_policy(), seed=2)
+    assert await restarted.status() == "suspended"
+    restarted.stop()
 
 
-def test_enabling_authentication_suspends_subscriptions() -> None:
-    async def main() -> None:
-        node = SubscriptionNode(await start_node())
-        await node.request("create", body=webhook_spec())
-        node.stop()
-        restarted = SecureNode(node.world, make_policy(), seed=2)
-        assert await restarted.status() == "suspended"
-        restarted.stop()
-
-    simulate(main)
-
-
-def test_worker_requests_count_against_the_rate_limit_of_the_claimant() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_worker_requests_count_against_the_rate_limit_of_the_claimant() -> None:
+    async with secure_node("requests-per-second = 3") as node:
         await node.send("ada", "PUT", body=pull_spec())
         await node.write("a/1", 1)
         _, grant = await node.claim_as("eve")
         assert [await node.heartbeat(grant) for _ in range(6)][::5] == [200, 429]
         assert (await node.send("ada", "GET"))[0] == 200
 
-    run_scenario(main, "requests-per-second = 3")
 
-
-def test_worker_token_is_verified_before_the_body() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_worker_token_is_verified_before_the_body() -> None:
+    async with secure_node() as node:
         for token in ("forged", "x" * 5000):
             status, response = await node.send(token, "POST", "sub/ack", [])
             assert (status, response["error"]["code"]) == (401, "TOKEN_INVALID")
 
-    run_scenario(main)
 
-
-def test_unclaimed_pull_wake_cannot_be_acknowledged() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_unclaimed_pull_wake_cannot_be_acknowledged() -> None:
+    async with secure_node() as node:
         await node.send("ada", "PUT", body=pull_spec())
         await node.write("a/1", 1)
         await asyncio.sleep(0.5)
@@ -262,11 +242,9 @@ def test_unclaimed_pull_wake_cannot_be_acknowledged() -> None:
         assert await node.heartbeat({"token": token, "wake_id": lease.wake.id, "generation": lease.generation}) == 409
         assert (await node.send("ada", "GET"))[1]["holder"] is None
 
-    run_scenario(main)
 
-
-def test_storage_quota_rejects_growth_but_not_progress() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_storage_quota_rejects_growth_but_not_progress() -> None:
+    async with secure_node("stored-bytes = 1000") as node:
         paths = [f"a/{number:0500}" for number in range(10)]
         assert (await node.send("ada", "PUT", body=pull_spec(streams=paths)))[0] == 429
         await node.index.catch_up("sub")
@@ -282,14 +260,10 @@ def test_storage_quota_rejects_growth_but_not_progress() -> None:
         body = {**grant, "acks": [{"stream": "a/2", "offset": await node.tail("a/2")}]}
         assert (await node.send(grant["token"], "POST", "sub/ack", body))[0] == 429, "a new cursor needs storage"
 
-    run_scenario(main, "stored-bytes = 1000")
 
-
-def test_subscriptions_count_against_the_stream_quota() -> None:
-    async def main(node: SecureNode) -> None:
+async def test_subscriptions_count_against_the_stream_quota() -> None:
+    async with secure_node("streams = 1") as node:
         assert [(await node.send("ada", "PUT", name, webhook_spec()))[0] for name in ("one", "two")] == [201, 429]
-
-    run_scenario(main, "streams = 1")
 
 
 @pytest.mark.parametrize(
@@ -300,10 +274,10 @@ def test_subscriptions_count_against_the_stream_quota() -> None:
         ("append", "DELETE", "sub/streams/a/1", None),
     ],
 )
-def test_change_in_flight_spares_subscription_recreated_by_other_tenant(
+async def test_change_in_flight_spares_subscription_recreated_by_other_tenant(
     write: str, method: str, path: str, body: object
 ) -> None:
-    async def main(node: SecureNode) -> None:
+    async with secure_node() as node:
         spec = pull_spec(streams=["a/1"])
         assert (await node.send("eve", "PUT", body=spec))[0] == 201
         submit = getattr(node.world.streams, write)
@@ -320,19 +294,15 @@ def test_change_in_flight_spares_subscription_recreated_by_other_tenant(
         assert status == 200
         assert [stream["path"] for stream in subscription["streams"]] == ["a/1"]
 
-    run_scenario(main)
 
-
-def test_only_owner_and_admin_see_the_cause_of_a_failed_delivery() -> None:
+async def test_only_owner_and_admin_see_the_cause_of_a_failed_delivery() -> None:
     async def refuse(_: dict[str, Any]) -> WebhookResponse:
         raise dispatcher.WebhookUnreachableError("request to secret.test failed")
 
-    async def main(node: SecureNode) -> None:
+    async with secure_node() as node:
         node.webhook_handler = refuse
         await node.send("ada", "PUT", body=webhook_spec())
         await node.write("a/1", 1)
         await asyncio.sleep(2)
         errors = {token: (await node.send(token, "GET"))[1]["last_error"] for token in ("ada", "root", "eve")}
         assert [token for token, error in errors.items() if "secret.test" in error["message"]] == ["ada", "root"]
-
-    run_scenario(main)

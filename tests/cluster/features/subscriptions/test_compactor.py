@@ -8,7 +8,9 @@ from durable_streams_cluster.features.subscriptions import compactor
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.metadata import StreamMeta
-from tests.cluster.features.subscriptions.harness import SubscriptionNode, pull_spec, run_scenario
+from tests.cluster.features.subscriptions.harness import SubscriptionNode, pull_spec, subscription_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 
 def state(subscription: IndexedSubscription) -> object:
@@ -28,11 +30,12 @@ def log_meta(node: SubscriptionNode) -> StreamMeta:
 
 
 @pytest.mark.parametrize("links_per_record", [3, 1000])
-def test_busy_log_stays_small_and_replays_to_same_state(links_per_record: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_busy_log_stays_small_and_replays_to_same_state(
+    links_per_record: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(compactor, "COMPACTION_THRESHOLD_BYTES", 4000)
     monkeypatch.setattr("durable_streams_cluster.features.subscriptions.model.MAX_LINKS_PER_RECORD", links_per_record)
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         for number in range(10):
             await node.write(f"a/{number}", 1)
@@ -56,5 +59,3 @@ def test_busy_log_stays_small_and_replays_to_same_state(links_per_record: int, m
             await reader.index.catch_up("sub")
             assert state(reader.index.by_name["sub"]) == state(subscription)
             reader.stop()
-
-    run_scenario(main)

@@ -17,14 +17,16 @@ from tests.cluster.features.subscriptions.harness import (
     pull_spec,
     respond_accepted,
     respond_done,
-    run_scenario,
+    subscription_node,
     webhook_spec,
 )
 from tests.support.metrics import scrape
 
+pytestmark = pytest.mark.loop("virtual")
 
-def test_webhook_receives_only_new_data() -> None:
-    async def main(node: SubscriptionNode) -> None:
+
+async def test_webhook_receives_only_new_data() -> None:
+    async with subscription_node() as node:
         await node.write("a/old", 1, 2)
         status, info = await node.request("create", body=webhook_spec(description="agents"))
         assert (status, info["status"], info["description"]) == (201, "active", "agents")
@@ -50,11 +52,9 @@ def test_webhook_receives_only_new_data() -> None:
         assert outcomes == {"webhook_deliveries_total{outcome=done}": 2}
         assert (samples["webhook_seconds_count{}"], samples["subscription_backlog_streams{}"]) == (2, 0)
 
-    run_scenario(main)
 
-
-def test_final_message_of_writer_lease_wakes_subscription_but_heartbeat_does_not() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_final_message_of_writer_lease_wakes_subscription_but_heartbeat_does_not() -> None:
+    async with subscription_node() as node:
         streams, holder = node.world.streams, LeaseHolder("writer", 0)
         node.tasks.append(asyncio.ensure_future(streams.leases.run()))
         await node.write("a/chat")
@@ -67,13 +67,11 @@ def test_final_message_of_writer_lease_wakes_subscription_but_heartbeat_does_not
         ((_, _, payload),) = node.deliveries
         assert [stream["tail_offset"] for stream in payload["streams"]] == [await node.tail("a/chat")]
 
-    run_scenario(main)
 
-
-def test_drops_queued_delivery_of_deleted_subscription(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_drops_queued_delivery_of_deleted_subscription(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "MAX_IN_FLIGHT_PER_HOST", 1)
+    async with subscription_node() as node:
 
-    async def main(node: SubscriptionNode) -> None:
         async def respond_slowly(_: dict[str, Any]) -> WebhookResponse:
             await asyncio.sleep(5)
             return WebhookResponse(200, b'{"done": true}')
@@ -89,11 +87,10 @@ def test_drops_queued_delivery_of_deleted_subscription(monkeypatch: pytest.Monke
         await asyncio.sleep(30)
         assert node.deliveries == [delivery]
 
-    run_scenario(main)
 
+async def test_append_during_delivery_starts_another_wake() -> None:
+    async with subscription_node() as node:
 
-def test_append_during_delivery_starts_another_wake() -> None:
-    async def main(node: SubscriptionNode) -> None:
         async def respond_slowly(_: dict[str, Any]) -> WebhookResponse:
             await asyncio.sleep(5)
             return WebhookResponse(200, b'{"done": true}')
@@ -110,11 +107,9 @@ def test_append_during_delivery_starts_another_wake() -> None:
         assert [stream["path"] for stream in node.deliveries[1][2]["streams"]] == ["a/1", "a/2"]
         assert node.deliveries[1][2]["streams"][0]["acked_offset"] == node.deliveries[0][2]["streams"][0]["tail_offset"]
 
-    run_scenario(main)
 
-
-def test_callbacks_renew_lease_of_accepted_wake() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_callbacks_renew_lease_of_accepted_wake() -> None:
+    async with subscription_node() as node:
         node.webhook_handler = respond_accepted
         await node.request("create", body=webhook_spec(lease_ttl_ms=10_000))
         await node.write("a/1", 1)
@@ -134,11 +129,10 @@ def test_callbacks_renew_lease_of_accepted_wake() -> None:
         assert (await node.ack(node.deliveries[1][2]))[0] == 409
         assert (await node.ack(node.deliveries[2][2]))[0] == 200
 
-    run_scenario(main)
 
+async def test_retries_failed_webhook_with_backoff() -> None:
+    async with subscription_node() as node:
 
-def test_retries_failed_webhook_with_backoff() -> None:
-    async def main(node: SubscriptionNode) -> None:
         async def respond_with_failure(_: dict[str, Any]) -> WebhookResponse:
             if len(node.deliveries) < 4:
                 raise WebhookUnreachableError("connection refused")
@@ -162,11 +156,10 @@ def test_retries_failed_webhook_with_backoff() -> None:
         await asyncio.sleep(100)
         assert len(node.deliveries) == delivery_count
 
-    run_scenario(main)
 
+async def test_fences_timed_out_webhook() -> None:
+    async with subscription_node() as node:
 
-def test_fences_timed_out_webhook() -> None:
-    async def main(node: SubscriptionNode) -> None:
         async def never_respond(_: dict[str, Any]) -> WebhookResponse:
             await asyncio.sleep(1e6)
             raise AssertionError
@@ -180,13 +173,11 @@ def test_fences_timed_out_webhook() -> None:
         assert (await node.ack(first))[1]["error"]["code"] == "FENCED"
         assert (await node.ack(second))[0] == 200
 
-    run_scenario(main)
 
-
-def test_callback_may_precede_webhook_response() -> None:
+async def test_callback_may_precede_webhook_response() -> None:
     """The next wake does not wait for the webhook's response, and the response does not move the cursor back."""
+    async with subscription_node() as node:
 
-    async def main(node: SubscriptionNode) -> None:
         async def ack_before_responding(payload: dict[str, Any]) -> WebhookResponse:
             if payload["generation"] == 1:
                 await node.write("a/1", 2)
@@ -208,11 +199,9 @@ def test_callback_may_precede_webhook_response() -> None:
         assert (await node.acked_offsets())["a/1"] == tail
         assert len(node.deliveries) == 2
 
-    run_scenario(main)
 
-
-def test_pull_wake_claim_ack_and_release() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_pull_wake_claim_ack_and_release() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         assert (await node.request("create", body=pull_spec(pattern="**")))[0] == 201
         await node.write("a/1", 1)
@@ -244,11 +233,9 @@ def test_pull_wake_claim_ack_and_release() -> None:
         assert [entry["generation"] for entry in await node.wake_events()][-1] == 3
         assert await node.ack(await node.claim(), acks=[]) == (200, {"ok": True, "next_wake": True})
 
-    run_scenario(main)
 
-
-def test_redelivers_work_after_lease_expiry() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_redelivers_work_after_lease_expiry() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
@@ -263,22 +250,18 @@ def test_redelivers_work_after_lease_expiry() -> None:
         assert (await node.ack(grant))[1]["error"]["code"] == "FENCED"
         assert (await node.claim("Grace"))["generation"] == 2
 
-    run_scenario(main)
 
-
-def test_repeats_unclaimed_wake_event() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_repeats_unclaimed_wake_event() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
         await asyncio.sleep(8)
         assert [event["generation"] for event in await node.wake_events()] == [1, 1, 1, 1]
 
-    run_scenario(main)
 
-
-def test_recovers_once_wake_stream_is_created() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_recovers_once_wake_stream_is_created() -> None:
+    async with subscription_node() as node:
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
         await asyncio.sleep(2)
@@ -291,11 +274,9 @@ def test_recovers_once_wake_stream_is_created() -> None:
         assert (await node.request("read"))[1]["status"] == "active"
         assert (await node.ack(grant))[0] == 200
 
-    run_scenario(main)
 
-
-def test_follower_that_becomes_leader_delivers_the_pending_wakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_follower_that_becomes_leader_delivers_the_pending_wakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with subscription_node() as node:
         await node.request("create", body=webhook_spec())
         with monkeypatch.context() as patch:
             patch.setattr(type(node.world.driver.group), "is_active_leader", False)
@@ -306,11 +287,9 @@ def test_follower_that_becomes_leader_delivers_the_pending_wakes(monkeypatch: py
         await asyncio.sleep(2)
         assert node.deliveries
 
-    run_scenario(main)
 
-
-def test_new_leader_resumes_dispatch() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_new_leader_resumes_dispatch() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", "pulled", pull_spec())
         await node.request("create", body=webhook_spec())
@@ -337,11 +316,9 @@ def test_new_leader_resumes_dispatch() -> None:
         assert (await successor.claim("Grace", "pulled"))["generation"] > grant["generation"]
         successor.stop()
 
-    run_scenario(main)
 
-
-def test_claim_resolves_unknown_append_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_claim_resolves_unknown_append_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
@@ -364,14 +341,12 @@ def test_claim_resolves_unknown_append_outcome(monkeypatch: pytest.MonkeyPatch) 
         assert len(lost) == 1
         assert (await node.ack(grant))[0] == 200
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("response_body", [b'{"x":' + b"[" * 2000 + b"]" * 2000 + b"}", b"[", b"\xff"])
-def test_tolerates_malformed_webhook_response(response_body: bytes) -> None:
+async def test_tolerates_malformed_webhook_response(response_body: bytes) -> None:
     """Regression: an undecodable response crashed the task that records the outcome, and delivery stopped."""
+    async with subscription_node() as node:
 
-    async def main(node: SubscriptionNode) -> None:
         async def respond(_: dict[str, Any]) -> WebhookResponse:
             return WebhookResponse(200, response_body)
 
@@ -381,11 +356,10 @@ def test_tolerates_malformed_webhook_response(response_body: bytes) -> None:
         await asyncio.sleep(100)
         assert len(node.deliveries) > 1, "the work was not acknowledged, so it is redelivered"
 
-    run_scenario(main)
 
+async def test_retries_after_unexpected_delivery_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with subscription_node() as node:
 
-def test_retries_after_unexpected_delivery_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(node: SubscriptionNode) -> None:
         async def raise_error(_: dict[str, Any]) -> WebhookResponse:
             raise RuntimeError("injected bug")
 
@@ -395,11 +369,9 @@ def test_retries_after_unexpected_delivery_error(monkeypatch: pytest.MonkeyPatch
         await asyncio.sleep(100)
         assert len(node.deliveries) > 3
 
-    run_scenario(main)
 
-
-def test_rejected_wake_event_marks_subscription_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_rejected_wake_event_marks_subscription_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         append, rejected = node.world.streams.append, list[str]()
@@ -416,13 +388,11 @@ def test_rejected_wake_event_marks_subscription_failed(monkeypatch: pytest.Monke
         assert 3 < len(rejected) < 12, "retries back off"
         assert (await node.request("read"))[1]["status"] == "failed"
 
-    run_scenario(main)
 
-
-def test_records_webhook_outcome_under_write_contention() -> None:
+async def test_records_webhook_outcome_under_write_contention() -> None:
     """Regression: a write conflict was mistaken for a deleted subscription, and delivery stopped."""
+    async with subscription_node() as node:
 
-    async def main(node: SubscriptionNode) -> None:
         async def respond_slowly(_: dict[str, Any]) -> WebhookResponse:
             await asyncio.sleep(0.5)
             return WebhookResponse(200, b'{"done": true}')
@@ -437,12 +407,10 @@ def test_records_webhook_outcome_under_write_contention() -> None:
         await asyncio.sleep(3)
         assert len(node.deliveries) == 2
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("spec", [pull_spec(lease_ttl_ms=600_000), webhook_spec()])
-def test_retries_rejected_write(spec: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_retries_rejected_write(spec: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=spec)
         append, rejected = node.world.streams.append, list[str]()
@@ -459,11 +427,9 @@ def test_retries_rejected_write(spec: dict[str, Any], monkeypatch: pytest.Monkey
         assert len(rejected) == 4
         assert node.deliveries or await node.wake_events()
 
-    run_scenario(main)
 
-
-def test_patterns_do_not_match_wake_streams() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_patterns_do_not_match_wake_streams() -> None:
+    async with subscription_node() as node:
         for name in ("one", "two"):
             await node.write(f"wakes/{name}")
             await node.request("create", name, pull_spec(pattern="**", wake_stream=f"wakes/{name}"))
@@ -474,5 +440,3 @@ def test_patterns_do_not_match_wake_streams() -> None:
         await node.request("delete", "two")
         await node.write("wakes/two", 1)
         assert "wakes/two" in node.index.by_name["one"].pending, "a former wake stream matches patterns again"
-
-    run_scenario(main)

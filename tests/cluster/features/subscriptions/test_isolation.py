@@ -13,16 +13,18 @@ from tests.cluster.features.subscriptions.harness import (
     SubscriptionNode,
     pull_spec,
     respond_done,
-    run_scenario,
+    subscription_node,
     webhook_spec,
 )
+
+pytestmark = pytest.mark.loop("virtual")
 
 ADA: dict[str, Any] = {"scopes": ("all:a/", "all:wake"), "owner": "ada"}
 EVE: dict[str, Any] = {"scopes": ("all:e/",), "owner": "eve"}
 
 
-def test_long_scan_does_not_delay_another_owner_after_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_long_scan_does_not_delay_another_owner_after_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with subscription_node() as node:
         await node.request("create", "large", webhook_spec(pattern="e/*"), **EVE)
         await node.request("create", "small", webhook_spec(), **ADA)
         node.stop()
@@ -44,11 +46,9 @@ def test_long_scan_does_not_delay_another_owner_after_restart(monkeypatch: pytes
         assert [payload["subscription_id"] for _, _, payload in restarted.deliveries] == ["small"]
         restarted.stop()
 
-    run_scenario(main)
 
-
-def test_scan_of_deep_paths_yields_early() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_scan_of_deep_paths_yields_early() -> None:
+    async with subscription_node() as node:
         for number in range(60):
             await node.write(f"e/{'a/' * 490}{number}", 1)
         matched = list[str]()
@@ -64,13 +64,11 @@ def test_scan_of_deep_paths_yields_early() -> None:
             assert len(matched) - before < 30
         assert len(matched) == 60
 
-    run_scenario(main)
 
-
-def test_slow_webhooks_do_not_delay_another_owner_on_the_same_host(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_webhooks_do_not_delay_another_owner_on_the_same_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "MAX_IN_FLIGHT_PER_HOST", 2)
+    async with subscription_node() as node:
 
-    async def main(node: SubscriptionNode) -> None:
         async def respond(payload: dict[str, Any]) -> WebhookResponse:
             if payload["subscription_id"] != "fast":
                 await asyncio.sleep(20)
@@ -85,14 +83,11 @@ def test_slow_webhooks_do_not_delay_another_owner_on_the_same_host(monkeypatch: 
             await asyncio.sleep(1)
         assert await node.acked_offsets("fast") == {"a/1": await node.tail("a/1")}
 
-    run_scenario(main)
 
-
-def test_limits_per_owner_hold_for_concurrent_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_limits_per_owner_hold_for_concurrent_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota, "MAX_SUBSCRIPTIONS_PER_OWNER", 2)
     monkeypatch.setattr(quota, "MAX_EXPLICIT_LINKS_PER_OWNER", 3)
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         spec = webhook_spec(pattern="e/*")
         created = await asyncio.gather(*(node.request("create", f"s{number}", spec, **EVE) for number in range(5)))
         assert sorted(status for status, _ in created) == [201, 201, 409, 409, 409]
@@ -101,13 +96,10 @@ def test_limits_per_owner_hold_for_concurrent_requests(monkeypatch: pytest.Monke
         assert sorted(status for status, _ in linked) == [204, 400]
         assert (await node.request("create", body=webhook_spec(), **ADA))[0] == 201
 
-    run_scenario(main)
 
-
-def test_wake_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wake_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "MAX_PATH_BYTES_PER_WAKE", 1500)
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         for letter in "xyz":
@@ -116,12 +108,10 @@ def test_wake_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
         assert len(grant["streams"]) == 2
         assert (await node.ack(grant))[1]["next_wake"]
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("operation", ["read", "delete", "link", "unlink", "claim"])
-def test_rejection_reveals_nothing_about_the_subscription(operation: str) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_rejection_reveals_nothing_about_the_subscription(operation: str) -> None:
+    async with subscription_node() as node:
         await node.request("create", body=pull_spec(pattern="a/secret/*", streams=["a/secret"]), **ADA)
         body = {"worker": "w", "streams": ["e/1"]}
         status, response = await node.request(operation, body=body, **EVE)
@@ -129,15 +119,11 @@ def test_rejection_reveals_nothing_about_the_subscription(operation: str) -> Non
         existing, missing = [await node.request(operation, name, body, scopes=("read:*",)) for name in ("sub", "none")]
         assert existing == missing, "without a subscribe scope, not even existence is revealed"
 
-    run_scenario(main)
 
-
-def test_matching_streams_are_listed_only_with_the_list_scope() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_matching_streams_are_listed_only_with_the_list_scope() -> None:
+    async with subscription_node() as node:
         await node.write("a/unguessable")
         spec = webhook_spec(streams=["a/known"])
         for scope, paths in (("read+subscribe:a/", ["a/known"]), ("all:a/", ["a/known", "a/unguessable"])):
             _, info = await node.request("create", body=spec, scopes=(scope,))
             assert [stream["path"] for stream in info["streams"]] == paths
-
-    run_scenario(main)

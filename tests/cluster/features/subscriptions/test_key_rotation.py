@@ -3,6 +3,8 @@
 import asyncio
 from random import Random
 
+import pytest
+
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.features.subscriptions.signing import (
     DAY_MS,
@@ -13,7 +15,9 @@ from durable_streams_cluster.features.subscriptions.signing import (
 )
 from durable_streams_proto.slots import SIGNING_KEY_STREAM
 from tests.support.sharded import running_shards
-from tests.support.virtual_time_node import World, simulate, start_node
+from tests.support.virtual_time_node import World, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 START_MS = 1_750_000_000_000
 
@@ -35,114 +39,91 @@ class KeyringPair:
         return [key.id for key in await self.first.published()]
 
 
-def test_nodes_share_one_key_across_restarts() -> None:
-    async def main() -> None:
-        world = await start_node()
-        keyrings = KeyringPair(world)
-        keys = await asyncio.gather(
-            *(keyring.current() for keyring in (keyrings.first, keyrings.second, keyrings.first))
-        )
-        assert len({key.id for key in keys}) == 1
-        assert await keyrings.first.published() == await keyrings.second.published() == [keys[0].published]
-        assert (await KeyringPair(world).first.current()).id == keys[0].id
-
-    simulate(main)
+async def test_nodes_share_one_key_across_restarts() -> None:
+    world = await start_node()
+    keyrings = KeyringPair(world)
+    keys = await asyncio.gather(*(keyring.current() for keyring in (keyrings.first, keyrings.second, keyrings.first)))
+    assert len({key.id for key in keys}) == 1
+    assert await keyrings.first.published() == await keyrings.second.published() == [keys[0].published]
+    assert (await KeyringPair(world).first.current()).id == keys[0].id
 
 
-def test_key_is_published_before_and_after_its_signing_period() -> None:
-    async def main() -> None:
-        keyrings = KeyringPair(await start_node())
-        first = (await keyrings.first.current()).id
-        await keyrings.advance(ROTATION_MS - PUBLISH_BEFORE_MS - 1)
-        assert await keyrings.published_ids() == [first]
-        await keyrings.advance(1)
-        assert (await keyrings.first.current()).id == first
-        still_published, second = await keyrings.published_ids()
-        assert still_published == first
-        await keyrings.advance(PUBLISH_BEFORE_MS)
-        assert (await keyrings.first.current()).id == (await keyrings.second.current()).id == second
-        assert await keyrings.published_ids() == [first, second]
-        await keyrings.advance(PUBLISH_AFTER_MS)
-        assert await keyrings.published_ids() == [second]
-
-    simulate(main)
+async def test_key_is_published_before_and_after_its_signing_period() -> None:
+    keyrings = KeyringPair(await start_node())
+    first = (await keyrings.first.current()).id
+    await keyrings.advance(ROTATION_MS - PUBLISH_BEFORE_MS - 1)
+    assert await keyrings.published_ids() == [first]
+    await keyrings.advance(1)
+    assert (await keyrings.first.current()).id == first
+    still_published, second = await keyrings.published_ids()
+    assert still_published == first
+    await keyrings.advance(PUBLISH_BEFORE_MS)
+    assert (await keyrings.first.current()).id == (await keyrings.second.current()).id == second
+    assert await keyrings.published_ids() == [first, second]
+    await keyrings.advance(PUBLISH_AFTER_MS)
+    assert await keyrings.published_ids() == [second]
 
 
-def test_overdue_key_signs_until_successor_is_published_for_a_day() -> None:
-    async def main() -> None:
-        keyrings = KeyringPair(await start_node())
-        first = (await keyrings.first.current()).id
-        await keyrings.advance(5 * ROTATION_MS)
-        assert (await keyrings.first.current()).id == first
-        assert first in await keyrings.published_ids(), "the signing key is always published"
-        await keyrings.advance(DAY_MS)
-        assert (await keyrings.first.current()).id == (await keyrings.published_ids())[-1] != first
-
-    simulate(main)
+async def test_overdue_key_signs_until_successor_is_published_for_a_day() -> None:
+    keyrings = KeyringPair(await start_node())
+    first = (await keyrings.first.current()).id
+    await keyrings.advance(5 * ROTATION_MS)
+    assert (await keyrings.first.current()).id == first
+    assert first in await keyrings.published_ids(), "the signing key is always published"
+    await keyrings.advance(DAY_MS)
+    assert (await keyrings.first.current()).id == (await keyrings.published_ids())[-1] != first
 
 
-def test_rotates_in_the_background_once_a_key_is_in_use() -> None:
-    async def main() -> None:
-        world = await start_node()
-        keyrings = KeyringPair(world)
-        await keyrings.second.current()
-        keyrings.now_ms += ROTATION_MS
-        refreshing = asyncio.create_task(keyrings.first.run())
-        assert len(await keyrings.published_ids()) == 1
-        await asyncio.sleep(1)
-        assert len(await keyrings.published_ids()) == 2
-        refreshing.cancel()
-
-    simulate(main)
+async def test_rotates_in_the_background_once_a_key_is_in_use() -> None:
+    world = await start_node()
+    keyrings = KeyringPair(world)
+    await keyrings.second.current()
+    keyrings.now_ms += ROTATION_MS
+    refreshing = asyncio.create_task(keyrings.first.run())
+    assert len(await keyrings.published_ids()) == 1
+    await asyncio.sleep(1)
+    assert len(await keyrings.published_ids()) == 2
+    refreshing.cancel()
 
 
-def test_verifies_token_of_a_newer_key_while_shard_0_is_down() -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            router, path, now_ms = deployment.shards[1].router, deployment.path_on(1), START_MS
-            issuer, verifier = (Keyring(router, lambda: now_ms, Random(seed).randbytes, path) for seed in (1, 2))
-            old_key = await verifier.current()
-            now_ms += ROTATION_MS
-            await issuer.refresh()
-            deployment.cut(0)
-            now_ms += PUBLISH_BEFORE_MS
-            key = await issuer.current()
-            found_key = await verifier.find(key.issue_token("sub", 7, now_ms))
-            assert found_key is not None
-            assert found_key.id == key.id != old_key.id
-
-    simulate(main)
-
-
-def test_any_node_verifies_token() -> None:
-    async def main() -> None:
-        keyrings = KeyringPair(await start_node())
-        key = await keyrings.first.current()
-        token = key.issue_token("sub", 7, START_MS // 1000 + 60)
-        found_key = await keyrings.second.find(token)
+async def test_verifies_token_of_a_newer_key_while_shard_0_is_down() -> None:
+    async with running_shards(2) as deployment:
+        router, path, now_ms = deployment.shards[1].router, deployment.path_on(1), START_MS
+        issuer, verifier = (Keyring(router, lambda: now_ms, Random(seed).randbytes, path) for seed in (1, 2))
+        old_key = await verifier.current()
+        now_ms += ROTATION_MS
+        await issuer.refresh()
+        deployment.cut(0)
+        now_ms += PUBLISH_BEFORE_MS
+        key = await issuer.current()
+        found_key = await verifier.find(key.issue_token("sub", 7, now_ms))
         assert found_key is not None
-        assert found_key.verify(token, START_MS // 1000) == ("sub", 7)
-        assert await keyrings.second.find("no token") is None
-        assert await keyrings.second.find(token.replace(".", "x")) is None
+        assert found_key.id == key.id != old_key.id
 
-    simulate(main)
+
+async def test_any_node_verifies_token() -> None:
+    keyrings = KeyringPair(await start_node())
+    key = await keyrings.first.current()
+    token = key.issue_token("sub", 7, START_MS // 1000 + 60)
+    found_key = await keyrings.second.find(token)
+    assert found_key is not None
+    assert found_key.verify(token, START_MS // 1000) == ("sub", 7)
+    assert await keyrings.second.find("no token") is None
+    assert await keyrings.second.find(token.replace(".", "x")) is None
 
 
 def test_key_stream_is_reserved() -> None:
     assert SIGNING_KEY_STREAM.startswith("__ds/")
 
 
-def test_copy_waits_for_shard_0_without_failing_its_task() -> None:
-    async def main() -> None:
-        async with running_shards(2) as deployment:
-            router, path = deployment.shards[1].router, deployment.path_on(1)
-            deployment.cut(0)
-            copying = asyncio.create_task(Keyring(router, lambda: START_MS, Random(1).randbytes, path).run())
-            await asyncio.sleep(30)
-            assert not copying.done()
-            deployment.heal(0)
-            await asyncio.sleep(10)
-            assert isinstance(await router.head(path), StreamInfo)
-            copying.cancel()
-
-    simulate(main)
+async def test_copy_waits_for_shard_0_without_failing_its_task() -> None:
+    async with running_shards(2) as deployment:
+        router, path = deployment.shards[1].router, deployment.path_on(1)
+        deployment.cut(0)
+        copying = asyncio.create_task(Keyring(router, lambda: START_MS, Random(1).randbytes, path).run())
+        await asyncio.sleep(30)
+        assert not copying.done()
+        deployment.heal(0)
+        await asyncio.sleep(10)
+        assert isinstance(await router.head(path), StreamInfo)
+        copying.cancel()

@@ -24,7 +24,7 @@ from durable_streams_cluster.features.subscriptions.servicer import SERVICE, Sub
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_proto.v1 import subscriptions_pb2 as pb
 from durable_streams_proto.v1.subscriptions_pb2_grpc import SubscriptionsStub
-from tests.cluster.auth.factories import POLICY, SIGNING_KEY, STATIC_TOKEN, async_test
+from tests.cluster.auth.factories import POLICY, SIGNING_KEY, STATIC_TOKEN
 from tests.cluster.features.subscriptions.harness import (
     BASE_URL,
     WEBHOOK_URL,
@@ -66,7 +66,6 @@ async def connect_gateway(target: str, credentials: str | None = None) -> AsyncI
         await transport.aclose()
 
 
-@async_test
 async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
     async with serve_node(make_authenticator()) as (node, target), connect_gateway(target) as remote:
 
@@ -122,14 +121,12 @@ async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
         await check(204, make_request("delete", **ADA))
 
 
-@async_test
 async def test_gateway_whose_own_token_is_rejected_is_unavailable() -> None:
     async with serve_node(make_authenticator()) as (_, target), connect_gateway(target, "forged") as remote:
         with pytest.raises(Unavailable, match="gateway's token"):
             await remote.handle(make_request("list", ""))
 
 
-@async_test
 async def test_only_a_gateway_may_set_the_base_url() -> None:
     async with serve_node(make_authenticator()) as (_, target), grpc.aio.insecure_channel(target) as channel:
         stub = SubscriptionsStub(channel)
@@ -156,17 +153,12 @@ async def test_only_a_gateway_may_set_the_base_url() -> None:
         ("Claim", pb.ClaimRequest(subscription_id="s", worker="w", idempotency_key="k" * 65), "idempotency_key"),
     ],
 )
-def test_rejects_invalid_fields_that_http_cannot_express(method: str, request_: Any, field: str) -> None:
-    @async_test
-    async def main() -> None:
-        async with serve_node(None) as (_, target), grpc.aio.insecure_channel(target) as channel:
-            status, error = await expect_error(getattr(SubscriptionsStub(channel), method)(request_))
-            assert (status, error.message.partition(":")[0]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
-
-    main()
+async def test_rejects_invalid_fields_that_http_cannot_express(method: str, request_: Any, field: str) -> None:
+    async with serve_node(None) as (_, target), grpc.aio.insecure_channel(target) as channel:
+        status, error = await expect_error(getattr(SubscriptionsStub(channel), method)(request_))
+        assert (status, error.message.partition(":")[0]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-@async_test
 async def test_gateway_without_gateway_scope_does_not_lend_its_own_scopes() -> None:
     token = tokens.mint(SIGNING_KEY, allow=["all:*"], ttl_s=60)
     async with serve_node(make_authenticator()) as (node, target), connect_gateway(target, token) as remote:
@@ -175,7 +167,6 @@ async def test_gateway_without_gateway_scope_does_not_lend_its_own_scopes() -> N
         assert not node.index.by_name
 
 
-@async_test
 async def test_revocation_reaches_subscription_created_through_gateway() -> None:
     policy = POLICY.replace("read+append:billing/", "read+subscribe:a/")
     on_node, on_gateway = make_authenticator(), make_authenticator()

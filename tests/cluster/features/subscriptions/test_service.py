@@ -14,16 +14,17 @@ from durable_streams_cluster.features.subscriptions.patterns import Pattern
 from durable_streams_cluster.streams.commands import Delete, Trim
 from tests.cluster.features.subscriptions.harness import (
     BASE_URL,
-    SubscriptionNode,
     make_request,
     pull_spec,
-    run_scenario,
+    subscription_node,
     webhook_spec,
 )
 
+pytestmark = pytest.mark.loop("virtual")
 
-def test_explicit_link_and_unlink() -> None:
-    async def main(node: SubscriptionNode) -> None:
+
+async def test_explicit_link_and_unlink() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.write("b/old", 1)
         await node.request("create", body=pull_spec(streams=["b/old", "b/new", "a/named"]))
@@ -48,14 +49,11 @@ def test_explicit_link_and_unlink() -> None:
         status, response = await node.request("link", body={"streams": ["wake"]})
         assert (status, response["error"]["code"]) == (400, "INVALID_REQUEST")
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("operation", ["create", "link"])
-def test_failure_after_write_is_unknown_outcome(operation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failure_after_write_is_unknown_outcome(operation: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a failed read after the write was reported as "nothing was stored", so clients sent it again."""
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         streams = node.world.streams
         if operation == "link":
@@ -77,13 +75,10 @@ def test_failure_after_write_is_unknown_outcome(operation: str, monkeypatch: pyt
         with pytest.raises(OutcomeUnknown):
             await node.request(operation, body=pull_spec() if operation == "create" else {"streams": ["x"]})
 
-    run_scenario(main)
 
-
-def test_ack_ignores_stream_unlinked_after_claim() -> None:
+async def test_ack_ignores_stream_unlinked_after_claim() -> None:
     """Regression: an ack that named an unlinked stream was rejected, including its offsets for other streams."""
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec(pattern=None, streams=["x", "y"]))
         await node.write("x", 1)
@@ -94,14 +89,11 @@ def test_ack_ignores_stream_unlinked_after_claim() -> None:
         assert await node.ack(grant, acks=acks) == (200, {"ok": True, "next_wake": False})
         assert await node.acked_offsets() == {"y": await node.tail("y")}
 
-    run_scenario(main)
 
-
-def test_limits_explicit_links(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_limits_explicit_links(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node keeps explicit links in memory. Without a limit, any reader of a prefix could exhaust it."""
     monkeypatch.setattr(service, "MAX_EXPLICIT_LINKS", 5)
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         names = [f"a/{number}" for number in range(6)]
@@ -110,11 +102,9 @@ def test_limits_explicit_links(monkeypatch: pytest.MonkeyPatch) -> None:
         status, response = await node.request("link", body={"streams": names[5:]})
         assert (status, response["error"]["message"][:41]) == (400, "a subscription can link at most 5 streams")
 
-    run_scenario(main)
 
-
-def test_recreated_stream_starts_unacknowledged() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_recreated_stream_starts_unacknowledged() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1, 2, 3)
@@ -128,11 +118,9 @@ def test_recreated_stream_starts_unacknowledged() -> None:
         acks = [{"stream": "a/1", "offset": old_grant["streams"][0]["tail_offset"]}]
         assert await node.ack(grant, acks=acks) == (200, {"ok": True, "next_wake": True})
 
-    run_scenario(main)
 
-
-def test_trimmed_data_is_skipped_with_warning(caplog: pytest.LogCaptureFixture) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_trimmed_data_is_skipped_with_warning(caplog: pytest.LogCaptureFixture) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
@@ -148,15 +136,13 @@ def test_trimmed_data_is_skipped_with_warning(caplog: pytest.LogCaptureFixture) 
         warnings = [vars(record)["fields"] for record in caplog.records if "no longer retained" in record.message]
         assert (warnings[-1]["stream"], warnings[-1]["skipped_bytes"]) == ("a/1", stream[1].tail)
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize(
     ("offset", "status"),
     [("x", 409), ("GENERATION_0000000000000002", 409), ("GENERATION_0000000000009999", 409), ("-1", 200)],
 )
-def test_ack_offset_must_be_append_boundary(offset: str, status: int) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_ack_offset_must_be_append_boundary(offset: str, status: int) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         await node.write("a/1", 11111)
@@ -165,11 +151,9 @@ def test_ack_offset_must_be_append_boundary(offset: str, status: int) -> None:
         ack = {"stream": "a/1", "offset": offset.replace("GENERATION", generation)}
         assert (await node.ack(grant, acks=[ack]))[0] == status
 
-    run_scenario(main)
 
-
-def test_create_is_idempotent_and_rejects_different_spec() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_create_is_idempotent_and_rejects_different_spec() -> None:
+    async with subscription_node() as node:
         body = webhook_spec(streams=["b", "c"])
         assert (await node.request("create", body=body))[0] == 201
         assert (await node.request("create", body=webhook_spec(streams=["c", "b", "b"])))[0] == 200
@@ -184,11 +168,9 @@ def test_create_is_idempotent_and_rejects_different_spec() -> None:
         assert (await node.request("create", body=webhook_spec()))[0] == 201
         assert [info["id"] for info in (await node.request("list"))[1]["subscriptions"]] == ["sub"]
 
-    run_scenario(main)
 
-
-def test_concurrent_creates_and_claims_have_one_winner() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_concurrent_creates_and_claims_have_one_winner() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         responses = await asyncio.gather(*(node.request("create", body=pull_spec()) for _ in range(10)))
         assert sorted(status for status, _ in responses) == [*[200] * 9, 201]
@@ -196,13 +178,10 @@ def test_concurrent_creates_and_claims_have_one_winner() -> None:
         responses = await asyncio.gather(*(node.request("claim", body={"worker": f"{n}"}) for n in range(10)))
         assert sorted(status for status, _ in responses) == [200, *[409] * 9]
 
-    run_scenario(main)
 
-
-def test_slow_create_does_not_overwrite_concurrent_create(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_create_does_not_overwrite_concurrent_create(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: both creates returned 201, and the slow one overwrote the other and its worker's lease."""
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         matching, scan_started, resume_scan = node.index.matching_paths, asyncio.Event(), asyncio.Event()
 
         async def slow_scan(pattern: Pattern, owner: str | None) -> AsyncIterator[str]:
@@ -223,13 +202,10 @@ def test_slow_create_does_not_overwrite_concurrent_create(monkeypatch: pytest.Mo
         assert (await slow_create)[0] == 409
         assert (await node.ack(grant))[0] == 200
 
-    run_scenario(main)
 
-
-def test_generations_are_not_reused_after_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_generations_are_not_reused_after_restore(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: after a restore, a store that fences by generation rejected the reused lower generations."""
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
@@ -243,11 +219,9 @@ def test_generations_are_not_reused_after_restore(monkeypatch: pytest.MonkeyPatc
         await asyncio.sleep(60)
         assert (await node.claim())["generation"] > state.highest_lost_generation
 
-    run_scenario(main)
 
-
-def test_rejects_ack_for_deleted_subscription() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_rejects_ack_for_deleted_subscription() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
@@ -260,11 +234,9 @@ def test_rejects_ack_for_deleted_subscription() -> None:
         assert new_grant["generation"] == grant["generation"]
         assert (await node.ack(grant))[1]["error"]["code"] == "FENCED", "same generation, different wake ID"
 
-    run_scenario(main)
 
-
-def test_operations_require_scopes() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_operations_require_scopes() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         sufficient_scopes = ("read+subscribe:a/", "create:wake", "append:wake")
         for scopes in (
@@ -287,11 +259,9 @@ def test_operations_require_scopes() -> None:
         assert (await node.request("list", scopes=("all:b/",)))[1] == {"subscriptions": []}
         assert len((await node.request("list", scopes=sufficient_scopes))[1]["subscriptions"]) == 1
 
-    run_scenario(main)
 
-
-def test_worker_token_is_bound_to_subscription() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_worker_token_is_bound_to_subscription() -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         for name in ("one", "two"):
             await node.request("create", name, pull_spec())
@@ -303,23 +273,18 @@ def test_worker_token_is_bound_to_subscription() -> None:
             assert (status, response["error"]["code"]) == (401, "TOKEN_INVALID")
         assert (await node.request("ack", "two", body, two["token"]))[0] == 200
 
-    run_scenario(main)
 
-
-def test_rejects_disallowed_webhook_url() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_rejects_disallowed_webhook_url() -> None:
+    async with subscription_node() as node:
         body = webhook_spec(webhook={"url": "https://10.0.0.1/"})
         status, response = await node.request("create", body=body)
         assert (status, response["error"]["code"]) == (400, "WEBHOOK_URL_REJECTED")
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("iterations", range(0, 15, 3))
-def test_index_update_survives_cancelled_request(iterations: int) -> None:
+async def test_index_update_survives_cancelled_request(iterations: int) -> None:
     """Regression: cancelling a request aborted its index update, so links woke no worker and a node crashed."""
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
         names = [f"b/{number}" for number in range(900)]
@@ -342,13 +307,10 @@ def test_index_update_survives_cancelled_request(iterations: int) -> None:
         await asyncio.sleep(0.1)
         assert not node.tasks[0].done()
 
-    run_scenario(main)
 
-
-def test_catch_up_completes_under_continuous_writes() -> None:
+async def test_catch_up_completes_under_continuous_writes() -> None:
     """Regression: ``catch_up`` waited for an empty queue, which never came with many busy subscriptions."""
-
-    async def main(node: SubscriptionNode) -> None:
+    async with subscription_node() as node:
         await node.write("wake")
         await node.write("a/busy", 1)
         for number in range(120):
@@ -368,11 +330,10 @@ def test_catch_up_completes_under_continuous_writes() -> None:
         assert catch_up.done()
         await writer
 
-    run_scenario(main)
 
+async def test_done_response_does_not_affect_recreated_stream() -> None:
+    async with subscription_node() as node:
 
-def test_done_response_does_not_affect_recreated_stream() -> None:
-    async def main(node: SubscriptionNode) -> None:
         async def recreate_stream_then_respond(payload: dict[str, object]) -> WebhookResponse:
             await node.world.streams.delete(Delete("a/1"))
             await node.write("a/1", 2)
@@ -390,11 +351,9 @@ def test_done_response_does_not_affect_recreated_stream() -> None:
         await asyncio.sleep(0.1)
         assert node.index.by_name["sub"].links == {}, "the link of a deleted stream is dropped"
 
-    run_scenario(main)
 
-
-def test_only_owner_or_admin_may_modify() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_only_owner_or_admin_may_modify() -> None:
+    async with subscription_node() as node:
         owner_request = make_request(
             "create", body=webhook_spec(streams=["b"]), scopes=("read+subscribe:*",), owner="ada"
         )
@@ -419,41 +378,33 @@ def test_only_owner_or_admin_may_modify() -> None:
         )
         assert (await node.request("delete"))[0] == 204, "an admin may delete any subscription"
 
-    run_scenario(main)
 
-
-def test_repeated_create_does_not_reveal_unreadable_links() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_repeated_create_does_not_reveal_unreadable_links() -> None:
+    async with subscription_node() as node:
         await node.request("create", body=webhook_spec())
         await node.request("link", body={"streams": ["private/1"]})
         status, response = await node.request("create", body=webhook_spec(), scopes=("read+subscribe:a/",))
         assert (status, response["error"]["code"]) == (403, "FORBIDDEN")
 
-    run_scenario(main)
 
-
-def test_globstar_requires_scope_for_prefix_itself() -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_globstar_requires_scope_for_prefix_itself() -> None:
+    async with subscription_node() as node:
         for scopes, status in ((("read+subscribe:a/",), 403), (("read+subscribe:a/", "read+subscribe:a"), 201)):
             assert (await node.request("create", body=webhook_spec(pattern="a/**"), scopes=scopes))[0] == status
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("body", [{"acks": [{"stream": "a", "offset": "-1"}] * 1001}, {"x": "x" * (1 << 20)}])
-def test_rejects_oversized_ack_with_or_without_token(body: dict[str, object]) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_rejects_oversized_ack_with_or_without_token(body: dict[str, object]) -> None:
+    async with subscription_node() as node:
         ack_body = {"wake_id": "w", "generation": 1, **body}
         status, _ = await node.request("ack", body=ack_body)
         assert status in (400, 401)
         token = (await node.signing_key()).issue_token("sub", 1, 4_000_000_000)
         assert (await node.request("ack", body=ack_body, token=token))[0] == 400
 
-    run_scenario(main)
 
-
-def test_reports_backlog_with_bounded_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(node: SubscriptionNode) -> None:
+async def test_reports_backlog_with_bounded_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with subscription_node() as node:
         await node.request("create", body=pull_spec())
         await node.write("a/1", 123)
         await node.write("a/2", 456)
@@ -468,5 +419,3 @@ def test_reports_backlog_with_bounded_lookups(monkeypatch: pytest.MonkeyPatch) -
 
         await node.ack(await node.claim())
         assert (await node.request("read"))[1]["backlog"] == {"streams": 0, "bytes": 0, "truncated": False}
-
-    run_scenario(main)

@@ -1,7 +1,8 @@
 """Subscriptions whose logs, streams and wake streams are on different shards."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from itertools import count
 from typing import Any
 
@@ -16,7 +17,8 @@ from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_proto.slots import SIGNING_KEY_STREAM
 from tests.cluster.features.subscriptions.harness import JSON, SubscriptionNode, pull_spec, webhook_spec
 from tests.support.sharded import Deployment, running_shards
-from tests.support.virtual_time_node import simulate
+
+pytestmark = pytest.mark.loop("virtual")
 
 HOME = 1
 """The shard of the subscription ``Cluster.name``."""
@@ -83,24 +85,22 @@ class Cluster:
         assert response["error"]["code"] == "NO_PENDING_WORK"
 
 
-def run_cluster(main: Callable[[Cluster], Awaitable[None]]) -> None:
-    async def run() -> None:
-        async with running_shards(3) as deployment:
-            cluster = Cluster(deployment)
-            try:
-                await main(cluster)
-            finally:
-                for node in cluster.nodes:
-                    node.stop()
-            for shard in deployment.shards:
-                errors = shard.world.metrics.background_task_errors
-                assert not [name for (name, kind), number in errors.items() if kind == "failed" and number]
-
-    simulate(run)
+@asynccontextmanager
+async def running_cluster() -> AsyncIterator[Cluster]:
+    async with running_shards(3) as deployment:
+        cluster = Cluster(deployment)
+        try:
+            yield cluster
+        finally:
+            for node in cluster.nodes:
+                node.stop()
+        for shard in deployment.shards:
+            errors = shard.world.metrics.background_task_errors
+            assert not [name for (name, kind), number in errors.items() if kind == "failed" and number]
 
 
-def test_claim_includes_every_acknowledged_append_after_the_starting_tails() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_claim_includes_every_acknowledged_append_after_the_starting_tails() -> None:
+    async with running_cluster() as cluster:
         for path in cluster.paths:
             await cluster.write(path, 1)
         tails = {path: await cluster.nodes[0].tail(path) for path in cluster.paths}
@@ -118,11 +118,9 @@ def test_claim_includes_every_acknowledged_append_after_the_starting_tails() -> 
         await asyncio.sleep(1)
         assert (await cluster.nodes[0].wake_events(cluster.wake_stream))[-1]["stream"] == cluster.paths[0]
 
-    run_cluster(main)
 
-
-def test_webhook_acknowledges_streams_of_all_shards() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_webhook_acknowledges_streams_of_all_shards() -> None:
+    async with running_cluster() as cluster:
         await cluster.request("create", webhook_spec())
         for path in cluster.paths:
             await cluster.write(path, 1)
@@ -132,11 +130,9 @@ def test_webhook_acknowledges_streams_of_all_shards() -> None:
         tails = {path: await cluster.nodes[0].tail(path) for path in cluster.paths}
         assert await cluster.nodes[0].acked_offsets(cluster.name) == tails
 
-    run_cluster(main)
 
-
-def test_links_and_unlinks_stream_on_another_shard() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_links_and_unlinks_stream_on_another_shard() -> None:
+    async with running_cluster() as cluster:
         path = cluster.deployment.path_on(0, "other")
         await cluster.write(path, 1)
         tail = await cluster.nodes[0].tail(path)
@@ -148,11 +144,9 @@ def test_links_and_unlinks_stream_on_another_shard() -> None:
         await cluster.request("unlink", {"streams": [path]})
         await cluster.assert_idle()
 
-    run_cluster(main)
 
-
-def test_rejections_survive_forwarding() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_rejections_survive_forwarding() -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         path = cluster.paths[0]
         await cluster.write(path, 1234)
@@ -165,11 +159,9 @@ def test_rejections_survive_forwarding() -> None:
         assert (await cluster.request("create", webhook_spec(lease_ttl_ms=10**30)))[0] == 400
         assert (await cluster.nodes[0].request("read", cluster.name, **EVE))[0] == 403
 
-    run_cluster(main)
 
-
-def test_recreated_stream_starts_unacknowledged() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_recreated_stream_starts_unacknowledged() -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         path = cluster.paths[0]
         await cluster.write(path, 1, 2)
@@ -180,11 +172,9 @@ def test_recreated_stream_starts_unacknowledged() -> None:
         await cluster.write(path, 3)
         assert await cluster.process() == {path: "-1"}
 
-    run_cluster(main)
 
-
-def test_unreachable_shard_delays_only_its_streams_and_keeps_their_cursors() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_unreachable_shard_delays_only_its_streams_and_keeps_their_cursors() -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         await cluster.write(cluster.paths[0], 1)
         await cluster.process()
@@ -207,11 +197,9 @@ def test_unreachable_shard_delays_only_its_streams_and_keeps_their_cursors() -> 
         await asyncio.sleep(RECONNECT_S)
         assert await cluster.process() == {cluster.paths[0]: acked}
 
-    run_cluster(main)
 
-
-def test_signs_tokens_after_restart_while_shard_0_is_down() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_signs_tokens_after_restart_while_shard_0_is_down() -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         await asyncio.sleep(5)
         _, keys = await cluster.nodes[0].request("jwks")
@@ -223,12 +211,10 @@ def test_signs_tokens_after_restart_while_shard_0_is_down() -> None:
         assert await cluster.process() == {cluster.paths[2]: "-1"}
         assert (await cluster.nodes[HOME].request("jwks"))[1] == keys
 
-    run_cluster(main)
-
 
 @pytest.mark.parametrize("cause", ["due rotation", "unknown key ID"])
-def test_claim_does_not_wait_for_the_keys_on_shard_0(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_claim_does_not_wait_for_the_keys_on_shard_0(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         await cluster.write(cluster.paths[2], 1)
         await asyncio.sleep(5)
@@ -247,25 +233,20 @@ def test_claim_does_not_wait_for_the_keys_on_shard_0(cause: str, monkeypatch: py
             assert response["error"]["code"] == "TOKEN_INVALID"
         assert await cluster.process() == {cluster.paths[2]: "-1"}
 
-    run_cluster(main)
 
-
-def test_finds_appends_after_restart_of_the_streams_shard() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_finds_appends_after_restart_of_the_streams_shard() -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         await cluster.restart(0)
         await cluster.write(cluster.paths[0], 1)
         await asyncio.sleep(RECONNECT_S)
         assert len(await cluster.nodes[0].wake_events(cluster.wake_stream)) == 1
 
-    run_cluster(main)
 
-
-def test_rescans_after_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rescans_after_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_server, "MAX_CHANGED_PATHS", 2)
     monkeypatch.setattr(watch_server, "PATHS_PER_BATCH", 3)
-
-    async def main(cluster: Cluster) -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         paths = [cluster.deployment.path_on(0, f"a/{number}") for number in range(20)]
         streams = cluster.nodes[0].streams
@@ -273,11 +254,9 @@ def test_rescans_after_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
         await asyncio.sleep(RECONNECT_S)
         assert sorted(cluster.subscription.pending) == sorted(paths)
 
-    run_cluster(main)
 
-
-def test_pattern_skips_wake_stream_until_its_subscription_is_deleted() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_pattern_skips_wake_stream_until_its_subscription_is_deleted() -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         other, node = cluster.name_on(0), cluster.nodes[0]
         await node.request("create", other, webhook_spec(pattern="*"))
@@ -295,13 +274,10 @@ def test_pattern_skips_wake_stream_until_its_subscription_is_deleted() -> None:
         await asyncio.sleep(2 * wake_streams.AUDIT_INTERVAL_S)
         assert [body["streams"][0]["path"] for _, _, body in node.deliveries] == [cluster.wake_stream]
 
-    run_cluster(main)
 
-
-def test_listing_and_limits_span_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_listing_and_limits_span_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota, "MAX_SUBSCRIPTIONS_PER_OWNER", 2)
-
-    async def main(cluster: Cluster) -> None:
+    async with running_cluster() as cluster:
         node, names = cluster.nodes[0], [cluster.name_on(shard) for shard in (2, 1, 0)]
         responses = [await node.request("create", name, webhook_spec(), **ADA) for name in names]
         assert [status for status, _ in responses[:2]] == [201, 201]
@@ -310,11 +286,9 @@ def test_listing_and_limits_span_shards(monkeypatch: pytest.MonkeyPatch) -> None
         assert [info["id"] for info in (await node.request("list"))[1]["subscriptions"]] == sorted(names)
         assert [info["id"] for info in (await node.request("list", **ADA))[1]["subscriptions"]] == sorted(names[:2])
 
-    run_cluster(main)
 
-
-def test_scan_of_one_owner_does_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_scan_of_one_owner_does_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_cluster() as cluster:
         index, node = cluster.nodes[0].index, cluster.nodes[HOME]
         catch_up_owner = index.catch_up_owner
 
@@ -329,11 +303,9 @@ def test_scan_of_one_owner_does_not_delay_another(monkeypatch: pytest.MonkeyPatc
         assert [body["subscription_id"] for _, _, body in node.deliveries] == [cluster.name]
         assert (await node.request("read", cluster.name_on(HOME, "large"), **EVE))[1]["backlog"]["truncated"]
 
-    run_cluster(main)
 
-
-def test_cursor_from_after_a_restored_checkpoint_skips_no_new_data() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_cursor_from_after_a_restored_checkpoint_skips_no_new_data() -> None:
+    async with running_cluster() as cluster:
         await cluster.subscribe()
         path = cluster.paths[0]
         await cluster.write(path, 1)
@@ -349,11 +321,9 @@ def test_cursor_from_after_a_restored_checkpoint_skips_no_new_data() -> None:
         assert await cluster.process() == {path: "-1"}
         await cluster.assert_idle()
 
-    run_cluster(main)
 
-
-def test_append_to_stream_that_the_scan_has_passed_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_append_to_stream_that_the_scan_has_passed_is_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_cluster() as cluster:
         first, last = sorted(cluster.deployment.path_on(0, f"a/{name}") for name in "xy")
         for path in (first, last):
             await cluster.write(path, 1)
@@ -374,5 +344,3 @@ def test_append_to_stream_that_the_scan_has_passed_is_pending(monkeypatch: pytes
         await cluster.restart(HOME)
         await asyncio.sleep(RECONNECT_S)
         assert list(cluster.subscription.pending) == [first]
-
-    run_cluster(main)

@@ -13,7 +13,6 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.features.subscriptions.dispatcher import MAX_RESPONSE_BYTES, WebhookError, WebhookResponse
 from durable_streams_cluster.features.subscriptions.schemas import is_done
 from durable_streams_cluster.features.subscriptions.webhooks import WebhookClient
-from tests.cluster.auth.factories import async_test
 from tests.support.fake_webhook import Delivery, FakeWebhookServer, response, running_webhook_server
 
 ALLOW_LOOPBACK = ("http://127.0.0.1:*",)
@@ -60,7 +59,6 @@ def test_empty_allowlist_rejects_all_urls(setting: object) -> None:
     )
 
 
-@async_test
 async def test_posts_request_and_returns_response() -> None:
     async with running_webhook_server() as server:
         assert await post_webhook(server, response(200, b'{"done": true}')) == WebhookResponse(200, b'{"done": true}')
@@ -68,7 +66,6 @@ async def test_posts_request_and_returns_response() -> None:
         assert server.deliveries[0].headers["webhook-signature"] == "t=1"
 
 
-@async_test
 async def test_does_not_follow_redirect() -> None:
     async with running_webhook_server() as server:
         result = await post_webhook(server, response(307, b"", f"location: {server.url}/other\r\n"))
@@ -76,7 +73,6 @@ async def test_does_not_follow_redirect() -> None:
         assert len(server.deliveries) == 1
 
 
-@async_test
 async def test_truncates_large_response() -> None:
     async with running_webhook_server() as server:
         result = await post_webhook(server, response(200, b'{"done": true, "x": "' + b"x" * (10 << 20) + b'"}'))
@@ -87,7 +83,6 @@ async def test_truncates_large_response() -> None:
 @pytest.mark.parametrize(
     "raw_response", [b"", b"nonsense\r\n\r\n", b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{}", b"HTTP/1.1 200 O"]
 )
-@async_test
 async def test_incomplete_or_malformed_response_raises(raw_response: bytes) -> None:
     async with running_webhook_server() as server:
 
@@ -102,7 +97,6 @@ async def test_incomplete_or_malformed_response_raises(raw_response: bytes) -> N
         await client.aclose()
 
 
-@async_test
 async def test_refused_connection_raises() -> None:
     async with running_webhook_server() as server:
         url = server.url
@@ -112,7 +106,6 @@ async def test_refused_connection_raises() -> None:
     await client.aclose()
 
 
-@async_test
 async def test_invalid_host_name_fails_immediately() -> None:
     """Regression: the DNS lookup never completed, and 100 of them used up the slots for all other lookups."""
     client = WebhookClient(("http://*:*",))
@@ -124,7 +117,6 @@ async def test_invalid_host_name_fails_immediately() -> None:
     await client.aclose()
 
 
-@async_test
 async def test_blocks_dns_rebinding(monkeypatch: pytest.MonkeyPatch) -> None:
     """A host that was public at creation may be rebound later, so each connection resolves and checks it once."""
     lookups = list[str]()
@@ -153,7 +145,6 @@ def test_is_done_requires_literal_true(body: bytes) -> None:
     assert not is_done(body)
 
 
-@async_test
 async def test_imports_http_client_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     module = "durable_streams_cluster.egress.client"
     importing_threads: list[threading.Thread] = []

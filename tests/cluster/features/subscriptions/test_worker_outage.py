@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Sequence
 from typing import Any, TypeVar
 
+import pytest
+
 from durable_streams_client.errors import NoWorkError, UnavailableError
 from durable_streams_client.subscriptions.worker import Worker, WorkItem
 from durable_streams_client.types import NOW, CallOptions, LeaseGrant, LeaseRef, OnBehalfOf, Page, StreamAck
@@ -14,7 +16,9 @@ from durable_streams_cluster.features.subscriptions.errors import SubscriptionEr
 from durable_streams_cluster.streams import offsets
 from tests.client.fake_transport import make_client
 from tests.cluster.features.subscriptions.harness import JSON
-from tests.cluster.features.subscriptions.test_sharding import Cluster, run_cluster
+from tests.cluster.features.subscriptions.test_sharding import Cluster, running_cluster
+
+pytestmark = pytest.mark.loop("virtual")
 
 T = TypeVar("T")
 PRINCIPAL = OnBehalfOf(UNRESTRICTED_PRINCIPAL.scopes.texts, None)
@@ -61,8 +65,8 @@ async def _call(request: Awaitable[T], timeout_s: float | None) -> T:
         raise
 
 
-def test_worker_continues_on_healthy_shards_when_its_ack_needs_a_down_shard() -> None:
-    async def main(cluster: Cluster) -> None:
+async def test_worker_continues_on_healthy_shards_when_its_ack_needs_a_down_shard() -> None:
+    async with running_cluster() as cluster:
         down, _, healthy = cluster.paths
         await cluster.subscribe()
         await cluster.write(down, 1)
@@ -92,5 +96,3 @@ def test_worker_continues_on_healthy_shards_when_its_ack_needs_a_down_shard() ->
             await cluster.assert_idle()
             running.cancel()
             await asyncio.wait({running})
-
-    run_cluster(main)

@@ -12,7 +12,9 @@ from durable_streams_cluster.features.yjs.wiring import FEATURE
 from tests.cluster.http_api.test_auth import AuthenticatedApp
 from tests.support import asgi
 from tests.support.http_stack import http_app
-from tests.support.virtual_time_node import World, settle, simulate, start_node
+from tests.support.virtual_time_node import World, settle, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 DOC = "/v1/yjs/notes/docs/plan"
 
@@ -57,43 +59,34 @@ class AuthenticatedYjsApp(AuthenticatedApp):
         (f"DELETE {DOC}", "delete"),
     ],
 )
-def test_operation_requires_its_scope(request_text: str, operation: str) -> None:
-    async def main() -> None:
-        gateway = AuthenticatedYjsApp(await start_node())
-        assert (await gateway.request(f"PUT {DOC}", "all:yjs/notes/")).status == 201
-        response = await gateway.request(request_text)
-        assert (response.status, b"UNAUTHORIZED" in response.body) == (401, request_text[:4] != "HEAD")
-        other_operations = "+".join({"read", "append", "create", "delete"} - {operation})
-        for scope in (f"{operation}:yjs/other/", f"{operation}:plan", f"{other_operations}:yjs/notes/"):
-            response = await gateway.request(request_text, scope)
-            assert response.status == 403, (scope, asgi.format_response(response))
-        response = await gateway.request(request_text, f"{operation}:yjs/notes/plan")
-        assert response.status is not None
-        assert response.status < 400, asgi.format_response(response)
-
-    simulate(main)
+async def test_operation_requires_its_scope(request_text: str, operation: str) -> None:
+    gateway = AuthenticatedYjsApp(await start_node())
+    assert (await gateway.request(f"PUT {DOC}", "all:yjs/notes/")).status == 201
+    response = await gateway.request(request_text)
+    assert (response.status, b"UNAUTHORIZED" in response.body) == (401, request_text[:4] != "HEAD")
+    other_operations = "+".join({"read", "append", "create", "delete"} - {operation})
+    for scope in (f"{operation}:yjs/other/", f"{operation}:plan", f"{other_operations}:yjs/notes/"):
+        response = await gateway.request(request_text, scope)
+        assert response.status == 403, (scope, asgi.format_response(response))
+    response = await gateway.request(request_text, f"{operation}:yjs/notes/plan")
+    assert response.status is not None
+    assert response.status < 400, asgi.format_response(response)
 
 
-def test_reauthentication_ends_awareness_read() -> None:
-    async def main() -> None:
-        gateway = AuthenticatedYjsApp(await start_node())
-        await gateway.request(f"PUT {DOC}", "all:yjs/")
-        sse_read = gateway.begin(f"GET {DOC}?awareness=default&offset=now&live=sse", "read:yjs/")
-        await settle()
-        assert (sse_read.status, sse_read.done) == (200, False)
-        gateway.authenticator.invalidate_principals()
-        await asyncio.sleep(5)
-        assert sse_read.done
-
-    simulate(main)
+async def test_reauthentication_ends_awareness_read() -> None:
+    gateway = AuthenticatedYjsApp(await start_node())
+    await gateway.request(f"PUT {DOC}", "all:yjs/")
+    sse_read = gateway.begin(f"GET {DOC}?awareness=default&offset=now&live=sse", "read:yjs/")
+    await settle()
+    assert (sse_read.status, sse_read.done) == (200, False)
+    gateway.authenticator.invalidate_principals()
+    await asyncio.sleep(5)
+    assert sse_read.done
 
 
-def test_document_stream_is_not_accessible_through_base_api() -> None:
-    async def main() -> None:
-        gateway = AuthenticatedYjsApp(await start_node())
-        assert (await gateway.request(f"PUT {DOC}", "all:*")).status == 201
-        for method in ("GET", "POST", "PUT", "DELETE"):
-            response = await gateway.request(f"{method} /v1/stream/__ds/yjs/notes/plan", "all:*")
-            assert response.status in {400, 403, 404}, asgi.format_response(response)
-
-    simulate(main)
+async def test_document_stream_is_not_accessible_through_base_api() -> None:
+    gateway = AuthenticatedYjsApp(await start_node())
+    assert (await gateway.request(f"PUT {DOC}", "all:*")).status == 201
+    for method in ("GET", "POST", "PUT", "DELETE"):
+        response = await gateway.request(f"{method} /v1/stream/__ds/yjs/notes/plan", "all:*")
+        assert response.status in {400, 403, 404}, asgi.format_response(response)

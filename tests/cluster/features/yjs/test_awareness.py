@@ -7,7 +7,9 @@ import pytest
 
 from durable_streams_cluster.features.yjs.paths import LOG_PREFIX
 from tests.cluster.features.yjs.test_auth import DOC, AuthenticatedYjsApp
-from tests.support.virtual_time_node import simulate, start_node
+from tests.support.virtual_time_node import start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 AWARENESS = f"{DOC}?awareness=more"
 
@@ -42,34 +44,25 @@ class RacingApp(AuthenticatedYjsApp):
 
 
 @pytest.mark.parametrize("race", [(f"DELETE {DOC}",), (f"DELETE {DOC}", f"PUT {DOC}")], ids=["deleted", "recreated"])
-def test_put_leaves_no_marker_if_document_is_deleted_first(race: tuple[str, ...]) -> None:
-    async def main() -> None:
-        app = RacingApp(await start_node())
-        await app.status(f"PUT {DOC}")
-        app.interleave("create", before=race)
-        status = await app.status(f"PUT {AWARENESS}")
-        assert (status, await app.markers()) == (404, [])
-
-    simulate(main)
+async def test_put_leaves_no_marker_if_document_is_deleted_first(race: tuple[str, ...]) -> None:
+    app = RacingApp(await start_node())
+    await app.status(f"PUT {DOC}")
+    app.interleave("create", before=race)
+    status = await app.status(f"PUT {AWARENESS}")
+    assert (status, await app.markers()) == (404, [])
 
 
-def test_delete_removes_marker_that_is_created_meanwhile() -> None:
-    async def main() -> None:
-        app = RacingApp(await start_node())
-        await app.status(f"PUT {DOC}")
-        app.interleave("delete", before=(f"PUT {AWARENESS}",))
-        assert await app.status(f"DELETE {DOC}") == 204
-        assert await app.markers() == []
-
-    simulate(main)
+async def test_delete_removes_marker_that_is_created_meanwhile() -> None:
+    app = RacingApp(await start_node())
+    await app.status(f"PUT {DOC}")
+    app.interleave("delete", before=(f"PUT {AWARENESS}",))
+    assert await app.status(f"DELETE {DOC}") == 204
+    assert await app.markers() == []
 
 
-def test_delete_keeps_marker_of_recreated_document() -> None:
-    async def main() -> None:
-        app = RacingApp(await start_node())
-        await app.status(f"PUT {DOC}")
-        app.interleave("delete", after=(f"PUT {DOC}", f"PUT {AWARENESS}"))
-        assert await app.status(f"DELETE {DOC}") == 204
-        assert await app.status(f"HEAD {AWARENESS}") == 200
-
-    simulate(main)
+async def test_delete_keeps_marker_of_recreated_document() -> None:
+    app = RacingApp(await start_node())
+    await app.status(f"PUT {DOC}")
+    app.interleave("delete", after=(f"PUT {DOC}", f"PUT {AWARENESS}"))
+    assert await app.status(f"DELETE {DOC}") == 204
+    assert await app.status(f"HEAD {AWARENESS}") == 200

@@ -2,7 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from random import Random
 from types import SimpleNamespace
 from typing import cast
@@ -22,7 +23,9 @@ from durable_streams_proto import lib0 as frames
 from tests.client.yjs.writers import Writer, contents
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.cluster.service.test_retention import with_policies
-from tests.support.virtual_time_node import World, simulate, start_node
+from tests.support.virtual_time_node import World, start_node
+
+pytestmark = pytest.mark.loop("virtual")
 
 PATH = f"{LOG_PREFIX}test/plan"
 THRESHOLD_BYTES = 1500
@@ -67,19 +70,17 @@ class DocumentWorld:
         return stream[1]
 
 
-def run_scenario(main: Callable[[DocumentWorld], Awaitable[None]]) -> None:
-    async def run() -> None:
-        world = DocumentWorld(await start_node())
-        task = asyncio.ensure_future(world.compactor.queue.run())
-        await world.create()
-        await main(world)
-        task.cancel()
-
-    simulate(run)
+@asynccontextmanager
+async def running_compactor() -> AsyncIterator[DocumentWorld]:
+    world = DocumentWorld(await start_node())
+    task = asyncio.ensure_future(world.compactor.queue.run())
+    await world.create()
+    yield world
+    task.cancel()
 
 
-def test_compacts_at_threshold() -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_compacts_at_threshold() -> None:
+    async with running_compactor() as world:
         await world.write(THRESHOLD_BYTES - 100)
         await asyncio.sleep(1)
         assert world.meta.compacted_prefix is None
@@ -92,11 +93,9 @@ def test_compacts_at_threshold() -> None:
         assert len(page.bodies) < 6, "one merged update plus the later ones"
         assert len(page.content) < world.meta.tail
 
-    run_scenario(main)
 
-
-def test_threshold_grows_with_document_size() -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_threshold_grows_with_document_size() -> None:
+    async with running_compactor() as world:
         await world.write(20_000)
         await asyncio.sleep(1)
         prefix = world.meta.compacted_prefix
@@ -110,11 +109,9 @@ def test_threshold_grows_with_document_size() -> None:
         assert world.meta.compacted_prefix != prefix
         await world.read()
 
-    run_scenario(main)
 
-
-def test_idle_document_has_lower_threshold() -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_idle_document_has_lower_threshold() -> None:
+    async with running_compactor() as world:
         idle_task = asyncio.ensure_future(world.compactor.watch_idle())
         for _ in range(12):
             await world.write(100)
@@ -128,16 +125,13 @@ def test_idle_document_has_lower_threshold() -> None:
         await world.read()
         idle_task.cancel()
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize(
     ("follower_s", "is_compacted"), [(4 * IDLE_AFTER_S, True), (FOLLOWER_TRACKING_S + 2 * IDLE_AFTER_S, False)]
 )
-def test_new_leader_compacts_recently_written_document(follower_s: float, is_compacted: bool) -> None:
+async def test_new_leader_compacts_recently_written_document(follower_s: float, is_compacted: bool) -> None:
     """Regression: the unfinished compaction of the previous leader remained until the next write."""
-
-    async def main(world: DocumentWorld) -> None:
+    async with running_compactor() as world:
         idle_task = asyncio.ensure_future(world.compactor.watch_idle())
         leader, world.compactor._group = (
             world.compactor._group,
@@ -152,24 +146,19 @@ def test_new_leader_compacts_recently_written_document(follower_s: float, is_com
         await world.read()
         idle_task.cancel()
 
-    run_scenario(main)
 
-
-def test_compacts_large_last_append() -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_compacts_large_last_append() -> None:
+    async with running_compactor() as world:
         await world.write(2 * THRESHOLD_BYTES, chunk_size=2 * THRESHOLD_BYTES)
         await asyncio.sleep(1)
         assert world.meta.compacted_prefix is not None
         page = await world.read()
         assert page.bodies[1] == b"\2\0\0", "an empty update was appended"
 
-    run_scenario(main)
 
-
-def test_compacts_large_backlog_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_compacts_large_backlog_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compactor, "MAX_MERGE_BYTES", 5_000)
-
-    async def main(world: DocumentWorld) -> None:
+    async with running_compactor() as world:
         world.world.driver.group.notifier._listeners.clear()
         await world.write(20_000)
         world.compactor = DocumentCompactor(world.world.driver.group, world.merger, THRESHOLD_BYTES, 1 << 20)
@@ -182,14 +171,11 @@ def test_compacts_large_backlog_in_batches(monkeypatch: pytest.MonkeyPatch) -> N
         await world.read()
         task.cancel()
 
-    run_scenario(main)
 
-
-def test_compacts_append_larger_than_batch_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_compacts_append_larger_than_batch_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the compactor looped forever without merging the oversized append."""
     monkeypatch.setattr(compactor, "MAX_MERGE_BYTES", 5_000)
-
-    async def main(world: DocumentWorld) -> None:
+    async with running_compactor() as world:
         await world.write(2 * THRESHOLD_BYTES)
         await asyncio.sleep(1)
         await world.write(20_000, chunk_size=20_000)
@@ -199,18 +185,15 @@ def test_compacts_append_larger_than_batch_limit(monkeypatch: pytest.MonkeyPatch
         assert (prefix.upto > 20_000, prefix.id < 8) == (True, True)
         await world.read()
 
-    run_scenario(main)
-
 
 @pytest.mark.parametrize("max_merge_bytes", [5_000, 1_000_000], ids=["segments", "one segment"])
-def test_bounds_records_and_merges_if_last_append_is_tiny(
+async def test_bounds_records_and_merges_if_last_append_is_tiny(
     monkeypatch: pytest.MonkeyPatch, max_merge_bytes: int
 ) -> None:
     """Regression: a three-byte last append made three records of the whole document, which crashed the leader."""
     monkeypatch.setattr(compactor, "MAX_MERGE_BYTES", max_merge_bytes)
     monkeypatch.setattr(compactor, "MAX_RECORD_BYTES", 1_000)
-
-    async def main(world: DocumentWorld) -> None:
+    async with running_compactor() as world:
         merged_sizes = list[int]()
 
         async def merge_into_small_updates(updates: bytes) -> list[bytes]:
@@ -237,11 +220,9 @@ def test_bounds_records_and_merges_if_last_append_is_tiny(
         assert isinstance(resumed, Page)
         assert resumed.bodies == page.bodies, "a reader inside the compacted prefix reads all of it"
 
-    run_scenario(main)
 
-
-def test_large_document_compacts_to_several_updates() -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_large_document_compacts_to_several_updates() -> None:
+    async with running_compactor() as world:
         merge = world.merger.merge
 
         async def merge_into_small_updates(updates: bytes) -> list[bytes]:
@@ -264,11 +245,9 @@ def test_large_document_compacts_to_several_updates() -> None:
         assert isinstance(rest, Page)
         assert [*first.bodies, *rest.bodies] == page.bodies
 
-    run_scenario(main)
 
-
-def test_skips_document_with_invalid_update(caplog: pytest.LogCaptureFixture) -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_skips_document_with_invalid_update(caplog: pytest.LogCaptureFixture) -> None:
+    async with running_compactor() as world:
         with caplog.at_level(logging.WARNING):
             await world.append(frames.frame(b"\xff" * 2 * THRESHOLD_BYTES))
             await world.append(frames.frame(b"\xff" * 10))
@@ -277,11 +256,9 @@ def test_skips_document_with_invalid_update(caplog: pytest.LogCaptureFixture) ->
         skipped = [record for record in caplog.records if record.message == "background task failed"]
         assert {vars(record)["fields"]["path"] for record in skipped} == {PATH}
 
-    run_scenario(main)
 
-
-def test_recreated_document_does_not_inherit_merged_updates() -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_recreated_document_does_not_inherit_merged_updates() -> None:
+    async with running_compactor() as world:
         merge = world.merger.merge
 
         async def recreate_then_merge(updates: bytes) -> list[bytes]:
@@ -294,26 +271,20 @@ def test_recreated_document_does_not_inherit_merged_updates() -> None:
         await asyncio.sleep(1)
         assert (world.meta.tail, world.meta.compacted_prefix) == (0, None)
 
-    run_scenario(main)
 
-
-def test_retention_policies_do_not_apply_to_documents() -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_retention_policies_do_not_apply_to_documents() -> None:
+    async with running_compactor() as world:
         await with_policies("* retain-bytes=100 ttl=60s", world.world)
         await world.write(THRESHOLD_BYTES // 2)
         await world.world.streams.retention.run_round()
         await world.read()
         assert world.meta.ttl_s is None
 
-    run_scenario(main)
 
-
-def test_ignores_other_streams() -> None:
-    async def main(world: DocumentWorld) -> None:
+async def test_ignores_other_streams() -> None:
+    async with running_compactor() as world:
         await world.create("plain")
         await world.append(b"\xff" * 3 * THRESHOLD_BYTES, "plain")
         await asyncio.sleep(1)
         assert world.compactor.queue.is_idle
         assert isinstance(world.world.streams, local.LocalStreamService)
-
-    run_scenario(main)

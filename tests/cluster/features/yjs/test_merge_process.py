@@ -11,7 +11,6 @@ from durable_streams_cluster.features.yjs import merge_process as module
 from durable_streams_cluster.features.yjs.merge_process import MergePool
 from durable_streams_proto import lib0 as frames
 from tests.client.yjs.writers import Writer, contents
-from tests.cluster.auth.factories import async_test
 from tests.support.virtual_time_node import settle
 
 pytestmark = pytest.mark.integration
@@ -30,7 +29,6 @@ def decode_text(merged: list[bytes]) -> str:
     return contents(reader.doc)[0]
 
 
-@async_test
 async def test_merges_and_validates_updates() -> None:
     merger = MergePool()
     try:
@@ -45,7 +43,6 @@ async def test_merges_and_validates_updates() -> None:
         await merger.aclose()
 
 
-@async_test
 async def test_cancelled_request_does_not_corrupt_next_response() -> None:
     merger = MergePool()
     try:
@@ -59,7 +56,6 @@ async def test_cancelled_request_does_not_corrupt_next_response() -> None:
         await merger.aclose()
 
 
-@async_test
 async def test_restarts_after_crash() -> None:
     merger = MergePool()
     try:
@@ -77,7 +73,6 @@ async def test_restarts_after_crash() -> None:
         await merger.aclose()
 
 
-@async_test
 async def test_small_request_does_not_wait_for_large_one() -> None:
     merger, large_body = MergePool(), BODY * 5_000
     try:
@@ -94,7 +89,6 @@ async def test_small_request_does_not_wait_for_large_one() -> None:
         await merger.aclose()
 
 
-@async_test
 async def test_exits_when_idle() -> None:
     original_timeout_s, module.IDLE_TIMEOUT_S = module.IDLE_TIMEOUT_S, 0.0
     merger = MergePool()

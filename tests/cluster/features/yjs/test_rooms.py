@@ -1,22 +1,21 @@
 """Tests of the delivery, retention and size limits of awareness rooms."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+
+import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.features.yjs import rooms as module
 from durable_streams_cluster.features.yjs.rooms import MAX_ROOM_BYTES, RETENTION_MS, Rooms
 from durable_streams_cluster.streams.offsets import Offset
-from tests.support.virtual_time_node import SimulatedClock, simulate
+from tests.support.virtual_time_node import SimulatedClock
+
+pytestmark = pytest.mark.loop("virtual")
 
 
-def run_scenario(
-    main: Callable[[Rooms], Awaitable[None]], publish: Callable[[str, bytes], None] = lambda *_: None
-) -> None:
-    async def run() -> None:
-        await main(Rooms(SimulatedClock(), publish))
-
-    simulate(run)
+def make_rooms(publish: Callable[[str, bytes], None] = lambda *_: None) -> Rooms:
+    return Rooms(SimulatedClock(), publish)
 
 
 async def read_updates(
@@ -44,108 +43,93 @@ class Listener:
         self.updates += page.bodies
 
 
-def test_retains_updates_for_30_seconds() -> None:
-    async def main(rooms: Rooms) -> None:
-        rooms.publish("a", b"one")
-        await asyncio.sleep(RETENTION_MS / 2000)
-        offset = rooms.publish("a", b"two")
-        assert await read_updates(rooms) == [b"one", b"two"]
-        await asyncio.sleep(RETENTION_MS / 2000 + 1)
-        assert await read_updates(rooms) == [b"two"]
-        assert await read_updates(rooms, offset) == await read_updates(rooms, OffsetSentinel.NOW) == []
-        await asyncio.sleep(RETENTION_MS / 2000)
-        assert await read_updates(rooms) == []
-        rooms.evict()
-        assert (rooms._rooms, rooms._retained_bytes) == ({}, 0)
-        assert await read_updates(rooms, offset) == [], "an offset of a removed room yields no updates"
-        rooms.publish("a", b"three")
-        assert await read_updates(rooms, offset) == [b"three"]
-
-    run_scenario(main)
+async def test_retains_updates_for_30_seconds() -> None:
+    rooms = make_rooms()
+    rooms.publish("a", b"one")
+    await asyncio.sleep(RETENTION_MS / 2000)
+    offset = rooms.publish("a", b"two")
+    assert await read_updates(rooms) == [b"one", b"two"]
+    await asyncio.sleep(RETENTION_MS / 2000 + 1)
+    assert await read_updates(rooms) == [b"two"]
+    assert await read_updates(rooms, offset) == await read_updates(rooms, OffsetSentinel.NOW) == []
+    await asyncio.sleep(RETENTION_MS / 2000)
+    assert await read_updates(rooms) == []
+    rooms.evict()
+    assert (rooms._rooms, rooms._retained_bytes) == ({}, 0)
+    assert await read_updates(rooms, offset) == [], "an offset of a removed room yields no updates"
+    rooms.publish("a", b"three")
+    assert await read_updates(rooms, offset) == [b"three"]
 
 
-def test_foreign_offset_reads_from_oldest_update() -> None:
-    async def main(rooms: Rooms) -> None:
-        offset = rooms.publish("a", b"one")
-        assert await read_updates(rooms, Offset(offset.generation - 1, 10**9)) == [b"one"]
-        assert await read_updates(rooms, Offset(offset.generation, 10**9)) == []
-
-    run_scenario(main)
+async def test_foreign_offset_reads_from_oldest_update() -> None:
+    rooms = make_rooms()
+    offset = rooms.publish("a", b"one")
+    assert await read_updates(rooms, Offset(offset.generation - 1, 10**9)) == [b"one"]
+    assert await read_updates(rooms, Offset(offset.generation, 10**9)) == []
 
 
-def test_notifications_are_batched_and_throttled() -> None:
-    async def main(rooms: Rooms) -> None:
-        listeners = [Listener(rooms) for _ in range(3)]
-        for number in range(100):
-            rooms.publish("a", b"%d" % number)
-            await asyncio.sleep(0.001)
-        await asyncio.sleep(1)
-        for listener in listeners:
-            assert listener.updates == [b"%d" % number for number in range(100)]
-            assert len(listener.pages) <= 7
-        assert len({id(page) for listener in listeners for page in listener.pages}) <= 7, "listeners share pages"
-        for listener in listeners:
-            rooms.remove("a", listener)
-
-    run_scenario(main)
-
-
-def test_broadcasts_only_local_updates() -> None:
-    broadcasts = list[tuple[str, bytes]]()
-
-    async def main(rooms: Rooms) -> None:
-        rooms.publish("a", b"here")
-        rooms.deliver("a", b"elsewhere")
-        assert broadcasts == [("a", b"here")]
-        assert await read_updates(rooms) == [b"here", b"elsewhere"]
-
-    run_scenario(main, lambda *args: broadcasts.append(args))
-
-
-def test_enforces_room_and_total_size_limits() -> None:
-    async def main(rooms: Rooms) -> None:
-        for _ in range(5):
-            rooms.publish("a", b"x" * (MAX_ROOM_BYTES // 2))
-        assert len(await read_updates(rooms)) == 2
-        rooms.publish("a", b"y" * (2 * MAX_ROOM_BYTES))
-        assert len(await read_updates(rooms)) == 1, "the latest update is always retained"
-        original_limit, module.MAX_TOTAL_BYTES = module.MAX_TOTAL_BYTES, MAX_ROOM_BYTES
-        try:
-            for number in range(5):
-                rooms.publish(f"b{number}", b"x" * (MAX_ROOM_BYTES // 2))
-                assert rooms._retained_bytes <= MAX_ROOM_BYTES
-        finally:
-            module.MAX_TOTAL_BYTES = original_limit
-
-    run_scenario(main)
-
-
-def test_flood_of_one_document_keeps_updates_of_others() -> None:
-    async def main(rooms: Rooms) -> None:
-        rooms.publish("quiet?default", bytes(2 * MAX_ROOM_BYTES))
-        update = bytes(MAX_ROOM_BYTES)
-        for number in range(2 * module.MAX_TOTAL_BYTES // len(update)):
-            rooms.publish(f"flooded?{number}", update)
-        assert rooms.is_in_use("quiet?default")
-        assert not rooms.is_in_use("flooded?0")
-
-    run_scenario(main)
-
-
-def test_removes_empty_rooms() -> None:
-    async def main(rooms: Rooms) -> None:
-        listener = Listener(rooms)
-        assert len(rooms._rooms) == 1
+async def test_notifications_are_batched_and_throttled() -> None:
+    rooms = make_rooms()
+    listeners = [Listener(rooms) for _ in range(3)]
+    for number in range(100):
+        rooms.publish("a", b"%d" % number)
+        await asyncio.sleep(0.001)
+    await asyncio.sleep(1)
+    for listener in listeners:
+        assert listener.updates == [b"%d" % number for number in range(100)]
+        assert len(listener.pages) <= 7
+    assert len({id(page) for listener in listeners for page in listener.pages}) <= 7, "listeners share pages"
+    for listener in listeners:
         rooms.remove("a", listener)
-        assert rooms._rooms == {}
-        for number in range(100):
-            await read_updates(rooms, name=f"{number}")
-        rooms.evict()
-        assert rooms._rooms == {}
-        eviction_task = asyncio.ensure_future(rooms.run())
-        rooms.publish("a", b"one")
-        await asyncio.sleep(3 * RETENTION_MS / 1000)
-        assert rooms._rooms == {}
-        eviction_task.cancel()
 
-    run_scenario(main)
+
+async def test_broadcasts_only_local_updates() -> None:
+    broadcasts = list[tuple[str, bytes]]()
+    rooms = make_rooms(lambda *args: broadcasts.append(args))
+    rooms.publish("a", b"here")
+    rooms.deliver("a", b"elsewhere")
+    assert broadcasts == [("a", b"here")]
+    assert await read_updates(rooms) == [b"here", b"elsewhere"]
+
+
+async def test_enforces_room_and_total_size_limits() -> None:
+    rooms = make_rooms()
+    for _ in range(5):
+        rooms.publish("a", b"x" * (MAX_ROOM_BYTES // 2))
+    assert len(await read_updates(rooms)) == 2
+    rooms.publish("a", b"y" * (2 * MAX_ROOM_BYTES))
+    assert len(await read_updates(rooms)) == 1, "the latest update is always retained"
+    original_limit, module.MAX_TOTAL_BYTES = module.MAX_TOTAL_BYTES, MAX_ROOM_BYTES
+    try:
+        for number in range(5):
+            rooms.publish(f"b{number}", b"x" * (MAX_ROOM_BYTES // 2))
+            assert rooms._retained_bytes <= MAX_ROOM_BYTES
+    finally:
+        module.MAX_TOTAL_BYTES = original_limit
+
+
+async def test_flood_of_one_document_keeps_updates_of_others() -> None:
+    rooms = make_rooms()
+    rooms.publish("quiet?default", bytes(2 * MAX_ROOM_BYTES))
+    update = bytes(MAX_ROOM_BYTES)
+    for number in range(2 * module.MAX_TOTAL_BYTES // len(update)):
+        rooms.publish(f"flooded?{number}", update)
+    assert rooms.is_in_use("quiet?default")
+    assert not rooms.is_in_use("flooded?0")
+
+
+async def test_removes_empty_rooms() -> None:
+    rooms = make_rooms()
+    listener = Listener(rooms)
+    assert len(rooms._rooms) == 1
+    rooms.remove("a", listener)
+    assert rooms._rooms == {}
+    for number in range(100):
+        await read_updates(rooms, name=f"{number}")
+    rooms.evict()
+    assert rooms._rooms == {}
+    eviction_task = asyncio.ensure_future(rooms.run())
+    rooms.publish("a", b"one")
+    await asyncio.sleep(3 * RETENTION_MS / 1000)
+    assert rooms._rooms == {}
+    eviction_task.cancel()

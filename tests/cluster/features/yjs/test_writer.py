@@ -1,7 +1,6 @@
 """Tests that the writer retries transient failures, because browsers send each update only once."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +16,9 @@ from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.support.metrics import scrape
-from tests.support.virtual_time_node import SimulatedClock, simulate
+from tests.support.virtual_time_node import SimulatedClock
+
+pytestmark = pytest.mark.loop("virtual")
 
 DOC = Document("test", "plan")
 UPDATE = b"\2\0\0"
@@ -41,90 +42,69 @@ class FlakyStreamService:
         return Appended(Offset(1, 3), False, False, None)
 
 
-def run_scenario(streams: FlakyStreamService, main: Callable[[UpdateWriter], Awaitable[None]], **limits: int) -> None:
-    async def run() -> None:
-        await main(UpdateWriter(streams, InlineMerger(), replace(Limits(), **limits), SimulatedClock()))  # type: ignore[arg-type]
-
-    simulate(run)
+def make_writer(streams: FlakyStreamService, **limits: int) -> UpdateWriter:
+    return UpdateWriter(streams, InlineMerger(), replace(Limits(), **limits), SimulatedClock())  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     "error", [Unavailable("no leader"), Overloaded("queue full"), OutcomeUnknown("leader crashed")]
 )
-def test_retries_transient_errors(error: ClusterError) -> None:
+async def test_retries_transient_errors(error: ClusterError) -> None:
     streams = FlakyStreamService(error, 20)
-
-    async def main(writer: UpdateWriter) -> None:
-        assert (await writer.append(DOC, {}, UPDATE)).status == 204
-        assert streams.stored == [UPDATE]
-        assert not any(writer._inflight_bytes)
-        metrics = Metrics()
-        metrics.register(writer.collect_metrics)
-        samples = scrape(metrics)
-        assert (samples["yjs_writes_total{}"], samples["yjs_write_bytes_total{}"]) == (1, len(UPDATE))
-
-    run_scenario(streams, main)
+    writer = make_writer(streams)
+    assert (await writer.append(DOC, {}, UPDATE)).status == 204
+    assert streams.stored == [UPDATE]
+    assert not any(writer._inflight_bytes)
+    metrics = Metrics()
+    metrics.register(writer.collect_metrics)
+    samples = scrape(metrics)
+    assert (samples["yjs_writes_total{}"], samples["yjs_write_bytes_total{}"]) == (1, len(UPDATE))
 
 
-def test_gives_up_on_timeout_or_permanent_error() -> None:
-    for error, min_s, max_s in (
+@pytest.mark.parametrize(
+    ("error", "min_s", "max_s"),
+    [
         (Unavailable("no leader"), RETRY_TIMEOUT_S, RETRY_TIMEOUT_S + 1),
         (Forbidden("permission denied", "append"), 0, 0),
         (Overloaded("quota exceeded", 60), 0, 0),
-    ):
-
-        async def main(
-            writer: UpdateWriter,
-            error: ClusterError = error,
-            min_elapsed_s: float = min_s,
-            max_elapsed_s: float = max_s,
-        ) -> None:
-            loop = asyncio.get_running_loop()
-            with pytest.raises(type(error)):
-                await writer.append(DOC, {}, UPDATE)
-            assert min_elapsed_s <= loop.time() <= max_elapsed_s
-
-        run_scenario(FlakyStreamService(error, 1000), main)
+    ],
+)
+async def test_gives_up_on_timeout_or_permanent_error(error: ClusterError, min_s: float, max_s: float) -> None:
+    with pytest.raises(type(error)):
+        await make_writer(FlakyStreamService(error, 1000)).append(DOC, {}, UPDATE)
+    assert min_s <= asyncio.get_running_loop().time() <= max_s
 
 
-def test_limits_bytes_in_flight() -> None:
-    async def main(writer: UpdateWriter) -> None:
-        first = asyncio.ensure_future(writer.append(DOC, {}, UPDATE * 3))
-        await asyncio.sleep(1)
-        with pytest.raises(Overloaded):
-            await writer.append(DOC, {}, UPDATE)
-        await asyncio.wait([first])
-        assert first.result().status == 204
-
-    run_scenario(FlakyStreamService(Unavailable("no leader"), 20), main, max_append_bytes=10, max_inflight_bytes=10)
+async def test_limits_bytes_in_flight() -> None:
+    writer = make_writer(FlakyStreamService(Unavailable("no leader"), 20), max_append_bytes=10, max_inflight_bytes=10)
+    first = asyncio.ensure_future(writer.append(DOC, {}, UPDATE * 3))
+    await asyncio.sleep(1)
+    with pytest.raises(Overloaded):
+        await writer.append(DOC, {}, UPDATE)
+    await asyncio.wait([first])
+    assert first.result().status == 204
 
 
-def test_large_update_in_validation_does_not_reject_small_one() -> None:
+async def test_large_update_in_validation_does_not_reject_small_one() -> None:
     large = UPDATE * 25_000
-
-    async def main(writer: UpdateWriter) -> None:
-        writer._merger = InlineMerger(lambda: 5.0)
-        first = asyncio.ensure_future(writer.append(DOC, {}, large))
-        await asyncio.sleep(1)
-        assert (await writer.append(DOC, {}, UPDATE)).status == 204
-        first.cancel()
-
-    run_scenario(
-        FlakyStreamService(Unavailable(""), 0), main, max_append_bytes=len(large), max_inflight_bytes=len(large)
+    writer = make_writer(
+        FlakyStreamService(Unavailable(""), 0), max_append_bytes=len(large), max_inflight_bytes=len(large)
     )
+    writer._merger = InlineMerger(lambda: 5.0)
+    first = asyncio.ensure_future(writer.append(DOC, {}, large))
+    await asyncio.sleep(1)
+    assert (await writer.append(DOC, {}, UPDATE)).status == 204
+    first.cancel()
 
 
-def test_bytes_in_validation_count_as_in_flight() -> None:
+async def test_bytes_in_validation_count_as_in_flight() -> None:
     """A large body is validated by the merger, and counts against the limit while it waits there."""
-
-    async def main(writer: UpdateWriter) -> None:
-        writer._merger = InlineMerger(lambda: 5.0)
-        large = UPDATE * 1000
-        first = asyncio.ensure_future(writer.append(DOC, {}, large))
-        await asyncio.sleep(1)
-        for write in (writer.validate_initial_body(large), writer.append(DOC, {}, large)):
-            with pytest.raises(Overloaded):
-                await write
-        assert (await first).status == 204
-
-    run_scenario(FlakyStreamService(Unavailable(""), 0), main, max_append_bytes=4000, max_inflight_bytes=4000)
+    writer = make_writer(FlakyStreamService(Unavailable(""), 0), max_append_bytes=4000, max_inflight_bytes=4000)
+    writer._merger = InlineMerger(lambda: 5.0)
+    large = UPDATE * 1000
+    first = asyncio.ensure_future(writer.append(DOC, {}, large))
+    await asyncio.sleep(1)
+    for write in (writer.validate_initial_body(large), writer.append(DOC, {}, large)):
+        with pytest.raises(Overloaded):
+            await write
+    assert (await first).status == 204

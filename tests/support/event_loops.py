@@ -1,0 +1,75 @@
+"""The event loops on which ``async def`` tests run. ``tests/README.md`` describes the ``loop`` marker."""
+
+import asyncio
+import functools
+import selectors
+from collections.abc import Awaitable, Callable
+
+import uvloop
+
+MAX_THREAD_WAIT_S = 30
+
+
+class VirtualTimeSelector(selectors.SelectSelector):
+    """A selector that advances virtual time by the timeout instead of blocking."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.now_s = 0.0
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        # Without a pending timer, only a worker thread can make progress, so wait for it in real time.
+        events = super().select(MAX_THREAD_WAIT_S if timeout is None else 0)
+        if not events:
+            assert timeout is not None, "deadlock: all tasks are blocked and no timer is pending"
+            self.now_s += max(0.0, timeout)
+        return events
+
+
+class VirtualTimeLoop(asyncio.SelectorEventLoop):
+    """An event loop with virtual time."""
+
+    def __init__(self) -> None:
+        self.virtual_selector = VirtualTimeSelector()
+        super().__init__(self.virtual_selector)
+
+    def time(self) -> float:
+        return self.virtual_selector.now_s
+
+
+LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
+    "asyncio": asyncio.new_event_loop,
+    "uvloop": uvloop.new_event_loop,
+    "virtual": VirtualTimeLoop,
+}
+
+
+def on_new_loop(
+    test: Callable[..., Awaitable[None]],
+    kind: str = "asyncio",
+    *,
+    timeout_s: float | None = None,
+    tasks_end_within_s: float | None = None,
+) -> Callable[..., None]:
+    """Return a function that runs ``test`` on a new event loop.
+
+    Args:
+        test: The coroutine function.
+        kind: A key of ``LOOPS``.
+        timeout_s: If set, the test fails after this time on the loop's clock.
+        tasks_end_within_s: If set, the test fails if another task is still running this long after it has returned.
+    """
+
+    async def run_and_check(*args: object, **kwargs: object) -> None:
+        async with asyncio.timeout(timeout_s):
+            await test(*args, **kwargs)
+        if tasks_end_within_s is not None and (others := asyncio.all_tasks() - {asyncio.current_task()}):
+            _, leaked = await asyncio.wait(others, timeout=tasks_end_within_s)
+            assert not leaked, f"the test leaked tasks: {leaked}"
+
+    @functools.wraps(test)
+    def run(*args: object, **kwargs: object) -> None:
+        with asyncio.Runner(loop_factory=LOOPS[kind]) as runner:
+            runner.run(run_and_check(*args, **kwargs))
+
+    return run
