@@ -38,7 +38,7 @@ def test_fixture_accepts_appends(level: Path, tmp_path: Path) -> None:
 
     async def append_more() -> None:
         async with serve_directory(data) as (streams, _):
-            assert isinstance(await streams.append(append("produced", b"more")), Appended)
+            assert isinstance(await streams.submit(append("produced", b"more")), Appended)
 
     asyncio.run(append_more())
     assert '"more"' in describe_sync(data, ["produced"])

@@ -14,7 +14,7 @@ from durable_streams_cluster.common.limits import MAX_FINAL_MESSAGE_BYTES, MAX_L
 from durable_streams_cluster.grpc_api import codec as wire
 from durable_streams_cluster.grpc_api.errors import encode_bad_request
 from durable_streams_cluster.grpc_api.fields import decode_request
-from durable_streams_cluster.streams.commands import Append, Create, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, RenewLease, ReplaceMetadata, WriteCommand
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS, make_stub
 from tests.fuzz.requests import LIMITS, assert_storable, check_user_metadata
@@ -39,7 +39,7 @@ def check_write_batch(data: bytes) -> None:
 def _check_request(request: pb.WriteRequest) -> None:
     match request.WhichOneof("operation"):
         case "append":
-            command: Append | Create | ReplaceMetadata = wire.decode_append(request.append, LIMITS)
+            command: WriteCommand = wire.decode_append(request.append, LIMITS)
             assert isinstance(command, Append)
             assert command.body or command.close or (command.release_lease and command.producer)
             assert not (command.producer and command.if_match)
@@ -49,10 +49,12 @@ def _check_request(request: pb.WriteRequest) -> None:
             assert command.ttl_s is None or command.expires_at_ms is None
             check_user_metadata(command.user_metadata, request.create.metadata.encode())
         case "replace_metadata":
-            command = wire.decode_replace_metadata(request.replace_metadata)
+            command = wire.decode_small_write(request.replace_metadata, LIMITS)
+            assert isinstance(command, ReplaceMetadata)
             check_user_metadata(command.user_metadata, request.replace_metadata.metadata.encode())
         case "renew_lease":
-            renewal = wire.decode_renew_lease(request.renew_lease, LIMITS)
+            renewal = wire.decode_small_write(request.renew_lease, LIMITS)
+            assert isinstance(renewal, RenewLease)
             assert renewal.duration_ms is None or MIN_LEASE_MS <= renewal.duration_ms <= MAX_LEASE_MS
             assert len(renewal.final_message or b"") <= MAX_FINAL_MESSAGE_BYTES
             return
@@ -66,7 +68,7 @@ def check_follow_batch(data: bytes) -> None:
 
     async def main() -> None:
         world = await start_node()
-        await world.streams.create(create("s"))
+        await world.streams.submit(create("s"))
         received = 0
 
         async def receive() -> object:
@@ -74,7 +76,7 @@ def check_follow_batch(data: bytes) -> None:
             received += 1
             if received == 2:
                 await asyncio.sleep(0.01)
-                await world.streams.append(append("s", b"x"))
+                await world.streams.submit(append("s", b"x"))
             return decode_request(pb.FollowRequestBatch, data) if received <= 2 else None
 
         async def send(batch: pb.FollowResponseBatch) -> None:

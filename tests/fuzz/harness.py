@@ -168,11 +168,11 @@ async def create_template_store() -> StallingKv:
     world = await start_node(limits=LIMITS)
     content_types = {"t": "text/plain", "j": "application/json", "b": "application/octet-stream", "c": "text/plain"}
     for path, content_type in content_types.items():
-        await world.streams.create(Create(path, content_type, None, None, False, b"", None))
-        await world.streams.append(Append(path, content_type, b'"a","b"', path == "c", None, None))
-        await world.streams.append(Append(path, content_type, b"1", False, None, None))
-    await world.streams.create(Create("f", None, None, None, False, b"", Fork("j", None, 0)))
-    await world.streams.create(Create("e", "text/plain", 3600, None, False, b"", None))
+        await world.streams.submit(Create(path, content_type, None, None, False, b"", None))
+        await world.streams.submit(Append(path, content_type, b'"a","b"', path == "c", None, None))
+        await world.streams.submit(Append(path, content_type, b"1", False, None, None))
+    await world.streams.submit(Create("f", None, None, None, False, b"", Fork("j", None, 0)))
+    await world.streams.submit(Create("e", "text/plain", 3600, None, False, b"", None))
     return world.kv
 
 

@@ -19,6 +19,7 @@ from durable_streams_cluster.streams.commands import (
     Producer,
     RenewLease,
     ReplaceMetadata,
+    WriteCommand,
 )
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Created
@@ -34,7 +35,7 @@ def _batch(*batch: messages.ClientMessage) -> bytes:
     return b"\1\0\0\0\0" + messages.encode(batch)
 
 
-_COMMANDS: tuple[messages.WriteCommand, ...] = (
+_COMMANDS: tuple[WriteCommand, ...] = (
     Append("s", "text/plain", b"x", False, b"1", Producer("p", 0, 0)),
     Append("s", None, b"", True, None, None, _AT, max_stream_id=1),
     Create("t", _JSON, 60, None, False, b"1,2", None, owner="o", user_metadata="{}", lease=LeaseTerms(1000, b"3")),
@@ -57,9 +58,9 @@ def check_frames(data: bytes) -> None:
 
     async def main() -> None:
         world = await start_node()
-        await world.streams.create(create("s"))
-        await world.streams.append(append("s", b"x"))
-        await world.streams.append(append("s", b"yz"))
+        await world.streams.submit(create("s"))
+        await world.streams.submit(append("s", b"x"))
+        await world.streams.submit(append("s", b"yz"))
         pending = [pb.LinkFrames(payload=data.split(FRAME_SEPARATOR))]
 
         async def receive() -> object:
@@ -70,7 +71,7 @@ def check_frames(data: bytes) -> None:
 
         await make_stub(world).handlers.link(ANONYMOUS, 0, discard, receive, discard)
         await settle()
-        assert isinstance(await world.streams.create(create("after the link")), Created)
+        assert isinstance(await world.streams.submit(create("after the link")), Created)
         assert (world.metrics.live_readers.get("follow", 0), world.app.budget.unsent_bytes) == (0, 0)
         assert not world.streams.watches.paths
 

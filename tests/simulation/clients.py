@@ -191,7 +191,7 @@ class Client:
     async def append_to(self, path: str) -> None:
         op = self.begin_op("append", path, body=self.next_body())
         command = Append(op.path, TEXT, op.body.encode(), False, None, None)
-        await self.execute(op, lambda streams: streams.append(command))
+        await self.execute(op, lambda streams: streams.submit(command))
 
     async def burst(self) -> None:
         """Send several concurrent appends in no particular order, as independent clients would."""
@@ -206,7 +206,7 @@ class Client:
 
     async def produce(self) -> None:
         op, command = self.next_batch(self.pick_path())
-        await self.execute(op, lambda streams: streams.append(command), retry=True)
+        await self.execute(op, lambda streams: streams.submit(command), retry=True)
         self.update_producer(op)
 
     def update_producer(self, op: Op) -> None:
@@ -227,7 +227,7 @@ class Client:
         gap_s = self.random.choice(self.pipeline_gaps_s)
         results = await asyncio.gather(
             *(
-                self.send_once(lambda streams, command=command: streams.append(command), process, number * gap_s)  # type: ignore[misc]
+                self.send_once(lambda streams, command=command: streams.submit(command), process, number * gap_s)  # type: ignore[misc]
                 for number, (op, command) in enumerate(batches)
             ),
             return_exceptions=True,
@@ -258,7 +258,7 @@ class Client:
             op.attempts += 1
             maybe_applied = isinstance(result, BrokenConnection | OutcomeUnknown)
             await self.execute(
-                op, lambda streams, command=command: streams.append(command), retry=True, maybe_applied=maybe_applied
+                op, lambda streams, command=command: streams.submit(command), retry=True, maybe_applied=maybe_applied
             )  # type: ignore[misc]
             self.update_producer(op)
 
@@ -278,12 +278,12 @@ class Client:
         path = self.random.choice((*RECREATED_PATHS, *TTL_PATHS, *PLAIN_PATHS))
         op = self.begin_op("create", path, ttl_s=TTL_PATHS.get(path))
         command = Create(path, TEXT, TTL_PATHS.get(path), None, False, b"", None, owner=path[:1])
-        await self.execute(op, lambda streams: streams.create(command), retry=self.random.random() < 0.2)
+        await self.execute(op, lambda streams: streams.submit(command), retry=self.random.random() < 0.2)
 
     async def delete(self) -> None:
         path = self.random.choice(RECREATED_PATHS)
         op = self.begin_op("delete", path)
-        await self.execute(op, lambda streams: streams.delete(Delete(path)), retry=self.random.random() < 0.2)
+        await self.execute(op, lambda streams: streams.submit(Delete(path)), retry=self.random.random() < 0.2)
 
     async def close(self) -> None:
         if self.world.closed_count < len(CLOSABLE_PATHS):
@@ -291,7 +291,7 @@ class Client:
             self.world.closed_count += 1
             op = self.begin_op("append", path, closes=True, body=self.next_body() if self.random.random() < 0.5 else "")
             command = Append(path, TEXT, op.body.encode(), True, None, None)
-            await self.execute(op, lambda streams: streams.append(command))
+            await self.execute(op, lambda streams: streams.submit(command))
 
     async def fork(self) -> None:
         source = self.random.choice(PLAIN_PATHS)
@@ -301,7 +301,7 @@ class Client:
             self.world.forks.append(path)
             op = self.begin_op("create", path, source=source, at=offset)
             command = Create(path, TEXT, None, None, False, b"", Fork(source, parse(offset), 0), owner=path[:1])
-            await self.execute(op, lambda streams: streams.create(command), retry=True)
+            await self.execute(op, lambda streams: streams.submit(command), retry=True)
 
 
 class PipeliningClient(Client):

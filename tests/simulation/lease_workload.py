@@ -52,7 +52,7 @@ class LeaseWorkload(Client):
 
     async def run(self) -> None:
         create = Create(SHARED_PATH, TEXT, None, None, False, b"", None, owner="l")
-        await self.retry_until_response(lambda streams: streams.create(create))
+        await self.retry_until_response(lambda streams: streams.submit(create))
         while not self.world.clients_stopped:
             name, duration_ms = f"{self.name}-{len(self._runs)}", self.random.choice((1_000, 1_000, 2_000))
             path, holder = self.random.choice(((name, None), (SHARED_PATH, LeaseHolder(name, 0))))
@@ -88,10 +88,10 @@ class LeaseWorkload(Client):
         if run.holder is None:
             lease = LeaseTerms(run.duration_ms, message)
             create = Create(run.path, TEXT, None, None, False, b"", None, owner="l", lease=lease)
-            outcome = await self.retry_until_response(lambda streams: streams.create(create))
+            outcome = await self.retry_until_response(lambda streams: streams.submit(create))
         else:
             acquire = RenewLease(run.path, run.holder, run.duration_ms, message, TEXT)
-            outcome = await self.retry_until_response(lambda streams: streams.renew_lease(acquire))
+            outcome = await self.retry_until_response(lambda streams: streams.submit(acquire))
         assert isinstance(outcome, Created | LeaseRenewed), f"{run.name} kept renewing its lease, but got {outcome}"
 
     async def _send_heartbeats(self, run: Run) -> None:
@@ -101,7 +101,7 @@ class LeaseWorkload(Client):
             await asyncio.sleep(run.duration_ms / 3000)
             for node in self.world.nodes:
                 if (process := node.serving) is not None and process.replica.core.role is Role.LEADER:
-                    process.request(lambda streams=process.streams: streams.renew_lease(command), 0.0003, 0.0003)  # type: ignore[misc]
+                    process.request(lambda streams=process.streams: streams.submit(command), 0.0003, 0.0003)  # type: ignore[misc]
 
     async def _append_while_healthy(self, run: Run, *, is_last: bool = False) -> None:
         await asyncio.sleep(self.random.expovariate(2))
@@ -117,7 +117,7 @@ class LeaseWorkload(Client):
         return isinstance(outcome, Appended)
 
     async def _send(self, command: Append) -> Any:
-        return await self.retry_until_response(lambda streams: streams.append(command))
+        return await self.retry_until_response(lambda streams: streams.submit(command))
 
     async def finish(self) -> None:
         """Check that each run holds its acknowledged appends, followed by one final message if its writer died."""

@@ -98,11 +98,11 @@ async def _serve(process: NodeProcess, request: pb.WriteRequest) -> pb.WriteResp
     streams, kind = process.streams, request.WhichOneof("operation")
     try:
         if kind == "append":
-            future = streams.append(codec.decode_append(request.append, LIMITS))
+            future = streams.submit(codec.decode_append(request.append, LIMITS))
         elif kind == "create":
-            future = streams.create(codec.decode_create(request.create, None, None, None, LIMITS))
+            future = streams.submit(codec.decode_create(request.create, None, None, None, LIMITS))
         else:
-            future = streams.delete(Delete(request.delete.path))
+            future = streams.submit(Delete(request.delete.path))
         result: Outcome | pb.Error = await future
     except ClusterError as error:
         result = encode_cluster_error(error)
@@ -146,15 +146,15 @@ class SdkWorkload(Client):
             return scenario.has_effect(await self.retry_until_response(lambda streams: streams.head(path)))
 
         if name != "create":
-            await self.retry_until_response(lambda streams: streams.create(create))
+            await self.retry_until_response(lambda streams: streams.submit(create))
         self._call.drops_replies = self._drops_replies = True
         write = self._writer.send(scenario.request(path), WRITE_TIMEOUT_S)
         while not (took_effect := await has_effect()) and not write.done():  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         if took_effect and name != "delete":
-            await self.retry_until_response(lambda streams: streams.delete(Delete(path)))
+            await self.retry_until_response(lambda streams: streams.submit(Delete(path)))
         if took_effect and name != "create":
-            await self.retry_until_response(lambda streams: streams.create(create))
+            await self.retry_until_response(lambda streams: streams.submit(create))
         self._drops_replies = False
         self._call.cancel()
         await asyncio.wait([write])

@@ -27,7 +27,7 @@ class StateWorkload(Client):
         self.reads: list[tuple[str, Offset, Rows]] = []
         """Start offset, end offset and resulting rows of each completed read."""
         create = Create(STATE_STREAM, JSON, None, None, False, b"", None, owner="r")
-        assert isinstance(await self.retry_until_response(lambda streams: streams.create(create)), Created)
+        assert isinstance(await self.retry_until_response(lambda streams: streams.submit(create)), Created)
         seq = 0
         while not self.world.clients_stopped:
             await asyncio.sleep(self.random.expovariate(8) * self.world.throttle_factor())
@@ -42,7 +42,7 @@ class StateWorkload(Client):
         events = [self._random_event() for _ in range(self.random.choice((1, 1, 3)))]
         body = ",".join(map(json.dumps, events)).encode()
         command = Append(STATE_STREAM, JSON, body, False, None, Producer("scribe", 0, seq))
-        outcome = await self.retry_until_response(lambda streams: streams.append(command))
+        outcome = await self.retry_until_response(lambda streams: streams.submit(command))
         assert isinstance(outcome, Appended), outcome
         self.rows = apply_events(self.rows, events)
         self.rows_at[outcome.next_offset] = self.rows

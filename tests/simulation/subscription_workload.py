@@ -67,13 +67,13 @@ class SubscriptionWorkload(Client):
             await self._create(path)
             number = self.count = self.count + 1
             command = Append(path, JSON, b"%d" % number, False, None, None)
-            assert isinstance(await self.retry_until_response(lambda streams: streams.append(command)), Appended)  # noqa: B023
+            assert isinstance(await self.retry_until_response(lambda streams: streams.submit(command)), Appended)  # noqa: B023
             self.written.setdefault(path, []).append(number)
         await self.control("delete", RECREATED_SUBSCRIPTION)
 
     async def _create(self, path: str) -> None:
         create = Create(path, JSON, None, None, False, b"", None)
-        assert isinstance(await self.retry_until_response(lambda streams: streams.create(create)), Created)
+        assert isinstance(await self.retry_until_response(lambda streams: streams.submit(create)), Created)
 
     async def _subscribe(self, name: str) -> None:
         spec: Document = {"type": "pull-wake", "wake_stream": WAKE_STREAM}

@@ -19,7 +19,7 @@ BYTES_PER_S = 100 * KIB
 
 async def narrow_all_links(cluster: Cluster) -> None:
     await request(
-        cluster.nodes[0], lambda process: process.streams.create(Create("s", TEXT, None, None, False, b"", None))
+        cluster.nodes[0], lambda process: process.streams.submit(Create("s", TEXT, None, None, False, b"", None))
     )
     for one, other in permutations(cluster.nodes, 2):
         cluster.network.bytes_per_s[one.name, other.name] = BYTES_PER_S
@@ -27,7 +27,7 @@ async def narrow_all_links(cluster: Cluster) -> None:
 
 async def append(node: Node, size: int) -> object:
     return await request(
-        node, lambda process: process.streams.append(Append("s", TEXT, bytes(size), False, None, None))
+        node, lambda process: process.streams.submit(Append("s", TEXT, bytes(size), False, None, None))
     )
 
 

@@ -32,7 +32,7 @@ def run_scenario(main: Callable[[Cluster], Coroutine[Any, Any, None]]) -> None:
         await cluster.observer.next_leader()
         assert cluster.leader is cluster.nodes[0]
         await request(
-            cluster.nodes[0], lambda process: process.streams.create(Create("w", TEXT, TTL_S, None, False, b"", None))
+            cluster.nodes[0], lambda process: process.streams.submit(Create("w", TEXT, TTL_S, None, False, b"", None))
         )
         await main(cluster)
 
@@ -47,7 +47,7 @@ async def request(node: Node, call: Callable[[NodeProcess], Coroutine[Any, Any, 
 
 
 async def append(node: Node) -> Any:
-    return await request(node, lambda process: process.streams.append(Append("w", TEXT, b"more", False, None, None)))
+    return await request(node, lambda process: process.streams.submit(Append("w", TEXT, b"more", False, None, None)))
 
 
 def test_read_queued_during_election_renews_ttl() -> None:
@@ -172,7 +172,7 @@ def test_leader_started_with_skewed_clock_does_not_expire_streams() -> None:
         await asyncio.sleep(3)
         expires_at_ms = WALL_START_MS + round(cluster.loop.now_s * 1000) + 1_800_000
         await request(
-            first, lambda process: process.streams.create(Create("d", TEXT, None, expires_at_ms, False, b"kept", None))
+            first, lambda process: process.streams.submit(Create("d", TEXT, None, expires_at_ms, False, b"kept", None))
         )
         assert await request(first, lambda process: process.driver.transfer_leadership(second.name))
         await asyncio.sleep(5)
@@ -188,7 +188,7 @@ def test_all_nodes_list_stream_renewed_by_read() -> None:
     async def main(cluster: Cluster) -> None:
         first, _, third = cluster.nodes
         await request(
-            first, lambda process: process.streams.create(Create("long", TEXT, 100, None, False, b"kept", None))
+            first, lambda process: process.streams.submit(Create("long", TEXT, 100, None, False, b"kept", None))
         )
         await asyncio.sleep(9)
         assert isinstance(

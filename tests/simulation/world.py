@@ -215,7 +215,7 @@ class World:
             # The workloads assume that these streams exist. On a lossy network, startup can outlast the retry timeout.
             for _ in range(SETUP_ATTEMPTS):
                 op = client.begin_op("create", path, ttl_s=TTL_PATHS.get(path))
-                if await client.execute(op, lambda streams: streams.create(command), retry=True) is not None:
+                if await client.execute(op, lambda streams: streams.submit(command), retry=True) is not None:
                     return
             self.violations.append(f"failed to create {path} before the first fault")
 
@@ -236,7 +236,7 @@ class World:
                 command = Append("s0", TEXT, op.body.encode(), False, None, None)
                 try:
                     response = await self.clients[0].send_once(
-                        lambda streams, command=command: streams.append(command), node.serving
+                        lambda streams, command=command: streams.submit(command), node.serving
                     )
                 except (BrokenConnection, ClusterError, ConnectionRefusedError) as error:
                     op.completed_at = self.now()

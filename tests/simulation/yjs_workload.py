@@ -33,7 +33,7 @@ class YjsWorkload(Client):
         unsent = list[bytes]()
         self._reader_states: list[ReaderState] = [(self.doc.get_update(), START)]
         create = Create(PATH, BINARY, None, None, False, b"", None)
-        assert isinstance(await self.retry_until_response(lambda streams: streams.create(create)), Created)
+        assert isinstance(await self.retry_until_response(lambda streams: streams.submit(create)), Created)
         while not self.world.clients_stopped:
             await asyncio.sleep(self.random.expovariate(8) * self.world.throttle_factor())
             await self.world.clients_enabled.wait()
@@ -62,7 +62,7 @@ class YjsWorkload(Client):
 
     async def _write(self, update: bytes) -> None:
         command = Append(PATH, BINARY, frames.frame(update), False, None, None)
-        assert isinstance(await self.retry_until_response(lambda streams: streams.append(command)), Appended)
+        assert isinstance(await self.retry_until_response(lambda streams: streams.submit(command)), Appended)
 
     async def _read(self, state: ReaderState, send: Callable[[StreamCall], Awaitable[Any]]) -> str:
         """Read from a saved reader state to the tail, and return the resulting text."""

@@ -6,7 +6,7 @@ Run the test with ``virtual_time_node.simulate``::
 
     async with running_shards(2) as deployment:
         path = deployment.path_on(1, "chat")
-        await deployment.shards[0].router.create(create(path))
+        await deployment.shards[0].router.submit(create(path))
         deployment.cut(1)
 """
 

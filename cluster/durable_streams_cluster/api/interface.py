@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json, media_type
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
@@ -307,37 +307,22 @@ async def resolve_fork_content_type(streams: "StreamService", path: str, source:
 
 
 class StreamService(ReadSource, Protocol):
-    """Operations on streams, addressed by path. Every method may raise ``ClusterError``.
-
-    The write methods either raise an error immediately or deliver it through the future. One caller's writes to a
-    stream are applied in call order, so the caller can pipeline them without waiting for results.
-    """
+    """Operations on streams, addressed by path. Every method may raise ``ClusterError``."""
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID known here for the shard of ``path``. Its later streams have higher IDs."""
         ...
 
-    def create(self, command: Create) -> WriteFuture:
-        """Create a stream, or confirm that it exists with the same configuration (PROTOCOL 5.1, 4.2)."""
-        ...
+    def submit(self, command: WriteCommand) -> WriteFuture:
+        """Submit a write, and return the future of its outcome.
 
-    def append(self, command: Append) -> WriteFuture:
-        """Append to a stream, close it, or both (PROTOCOL 5.2, 5.3)."""
-        ...
+        An error is either raised immediately or delivered through the future. One caller's writes to a stream are
+        applied in call order, so the caller can pipeline them without waiting for results. Only an urgent command,
+        such as a lease heartbeat, may overtake earlier writes.
 
-    def renew_lease(self, command: RenewLease) -> WriteFuture:
-        """Renew a writer lease, change its terms, or acquire a producer lease.
-
-        A heartbeat may overtake the caller's earlier writes.
+        Raises:
+            BadRequest: The command is too large, violates its prefix policy, or is not a ``WriteCommand``.
         """
-        ...
-
-    def delete(self, command: Delete) -> WriteFuture:
-        """Delete a stream (PROTOCOL 5.4)."""
-        ...
-
-    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
-        """Replace a stream's user metadata."""
         ...
 
     async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:

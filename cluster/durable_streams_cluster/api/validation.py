@@ -10,6 +10,7 @@ import math
 import re
 from functools import lru_cache
 from itertools import accumulate
+from typing import Any
 
 from durable_streams_cluster.api.interface import OffsetSentinel, ReadStart, Since, Tail
 from durable_streams_cluster.common.limits import (
@@ -24,7 +25,7 @@ from durable_streams_cluster.common.limits import (
 )
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.streams import json_mode, offsets
-from durable_streams_cluster.streams.commands import Append
+from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, CommandProperties, WriteCommand
 from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_proto.slots import DIRECTORY_STREAM
@@ -307,6 +308,14 @@ def check_body_size(size: int, limits: Limits) -> None:
     """Reject a body of ``size`` bytes if it exceeds the append size limit."""
     if size > limits.max_append_bytes:
         raise BadRequest("body", f"is larger than {limits.max_append_bytes} bytes", TOO_LARGE)
+
+
+def validate_write_command(command: object) -> CommandProperties[Any]:
+    """Return the properties of a command that may be submitted. Reject an internal or unknown command."""
+    properties = COMMAND_PROPERTIES.get(type(command))
+    if properties is None or not isinstance(command, WriteCommand):
+        raise BadRequest("command", f"must be a write command, not {type(command).__name__}")
+    return properties
 
 
 def check_single_precondition(append: Append, field: str, other_field: str) -> Append:

@@ -25,14 +25,13 @@ from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpa
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
-from durable_streams_cluster.replica.proposals import estimate_size
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.streams.commands import (
+    Append,
     Command,
-    Compact,
-    RenewLease,
-    ReplaceMetadata,
+    Create,
     consumes_disk_space,
+    estimate_size,
     is_urgent,
 )
 from durable_streams_cluster.streams.outcomes import (
@@ -188,7 +187,7 @@ class Admission:
             return command
         if not self._replica.is_leader or not consumes_disk_space(command):
             return command
-        if isinstance(command, Compact | RenewLease | ReplaceMetadata):
+        if not isinstance(command, Create | Append):  # Only these have ``reject_unless_noop``.
             return None
         if command.body and not self._space.can_fit(incoming, persistent=False):
             return None

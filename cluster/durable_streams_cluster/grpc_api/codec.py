@@ -9,18 +9,21 @@ from typing import Any
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadStart, StreamInfo
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api.errors import encode_write_rejection
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import (
     Append,
     Create,
+    Delete,
     Fork,
     LeaseHolder,
     LeaseTerms,
     Producer,
     RenewLease,
     ReplaceMetadata,
+    WriteCommand,
 )
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import (
@@ -41,6 +44,22 @@ DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT = 100, 1000
 MAX_CACHED_PATHS = 10_000
 MAX_CACHED_PATH_CHARS = 256
 
+SmallWrite = pb.DeleteRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
+"""The write requests that are decoded at once, because they need neither a thread nor a stream's metadata."""
+WriteOperation = pb.CreateRequest | pb.AppendRequest | SmallWrite
+
+REQUIRED_SCOPES: Mapping[type, Operation] = {
+    pb.CreateRequest: "create",
+    pb.AppendRequest: "append",
+    pb.DeleteRequest: "delete",
+    pb.ReplaceMetadataRequest: "append",
+    pb.RenewLeaseRequest: "append",
+    pb.HeadRequest: "read",
+    pb.ReadRequest: "read",
+    pb.FollowStart: "read",
+}
+"""The scope that each type of request needs for its path."""
+
 
 class PathValidator:
     """The validator of the stream paths of gRPC requests, which may be internal. It caches short valid paths."""
@@ -58,6 +77,32 @@ class PathValidator:
             if len(path) <= MAX_CACHED_PATH_CHARS:
                 self._valid_paths.add(path)
         return path
+
+
+def body_size(request: WriteOperation) -> int:
+    """Return the bytes that a write counts against the append rate limit."""
+    if isinstance(request, pb.AppendRequest):  # This is faster than pattern matching.
+        return len(request.body)
+    match request:
+        case pb.CreateRequest():
+            return len(request.body) + len(request.metadata.encode()) + len(request.lease.final_message)
+        case pb.DeleteRequest():
+            return 0
+        case pb.ReplaceMetadataRequest():
+            return len(request.metadata.encode())
+        case pb.RenewLeaseRequest():
+            return len(request.final_message)
+
+
+def decode_small_write(request: SmallWrite, limits: Limits) -> WriteCommand:
+    """Validate a request and convert it to a command."""
+    match request:
+        case pb.DeleteRequest():
+            return Delete(request.path)
+        case pb.ReplaceMetadataRequest():
+            return _decode_replace_metadata(request)
+        case pb.RenewLeaseRequest():
+            return _decode_renew_lease(request, limits)
 
 
 def decode_fork(request: pb.CreateRequest, limits: Limits) -> Fork | None:
@@ -121,7 +166,7 @@ def _decode_stream_lease(request: pb.CreateRequest, content_type: str | None) ->
     )
 
 
-def decode_renew_lease(request: pb.RenewLeaseRequest, limits: Limits) -> RenewLease:
+def _decode_renew_lease(request: pb.RenewLeaseRequest, limits: Limits) -> RenewLease:
     """Validate a lease renewal and convert it to a command."""
     holder = duration_ms = final_message = content_type = None
     if request.HasField("holder"):
@@ -139,7 +184,7 @@ def decode_renew_lease(request: pb.RenewLeaseRequest, limits: Limits) -> RenewLe
     return RenewLease(request.path, holder, duration_ms, final_message, content_type, max_stream_id=max_stream_id)
 
 
-def decode_replace_metadata(request: pb.ReplaceMetadataRequest) -> ReplaceMetadata:
+def _decode_replace_metadata(request: pb.ReplaceMetadataRequest) -> ReplaceMetadata:
     """Validate a request to replace user metadata and convert it to a command."""
     return ReplaceMetadata(
         request.path,

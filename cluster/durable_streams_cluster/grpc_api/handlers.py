@@ -18,6 +18,7 @@ from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.broadcast import BroadcastCall
+from durable_streams_cluster.grpc_api.codec import WriteOperation
 from durable_streams_cluster.grpc_api.errors import (
     NOT_JOINED,
     RpcFailure,
@@ -27,11 +28,11 @@ from durable_streams_cluster.grpc_api.errors import (
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
-from durable_streams_cluster.grpc_api.write import Lookup, WriteCall, WriteOperation, count_append
+from durable_streams_cluster.grpc_api.write import Lookup, WriteCall, count_append
 from durable_streams_cluster.membership.topology import deployment_of
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.router import Router
-from durable_streams_cluster.streams.commands import Append, Command, Create, Delete, Fork, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Create, Fork, WriteCommand
 from durable_streams_cluster.streams.outcomes import StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_cluster.transport.broadcast import Broadcaster
@@ -165,20 +166,12 @@ class StreamsHandlers:
 
     def authorize(self, request: StreamRequest, principal: Principal) -> None:
         """Validate the paths of a request, and check the principal's scopes for them."""
-        match request:
-            case pb.AppendRequest() | pb.ReplaceMetadataRequest() | pb.RenewLeaseRequest():
-                principal.check("append", self._paths.validate(request.path))
-            case pb.CreateRequest():
-                principal.check("create", self._paths.validate(request.path))
-                fork = codec.decode_fork(request, self._limits)
-                if fork is not None:
-                    principal.check("read", fork.source)
-            case pb.DeleteRequest():
-                principal.check("delete", self._paths.validate(request.path))
-            case pb.ListRequest():
-                principal.check_list(request.prefix)
-            case _:
-                principal.check("read", self._paths.validate(request.path))
+        if type(request) is pb.ListRequest:
+            principal.check_list(request.prefix)
+            return
+        principal.check(codec.REQUIRED_SCOPES[type(request)], self._paths.validate(request.path))
+        if type(request) is pb.CreateRequest and (fork := codec.decode_fork(request, self._limits)) is not None:
+            principal.check("read", fork.source)
 
     # ------------------------------------------------------------------------------------------------------ unary RPCs
 
@@ -301,7 +294,7 @@ class StreamsHandlers:
             raise Unavailable(NOT_JOINED)
         return backend
 
-    def decode_nowait(self, request: WriteOperation, body_bytes: int) -> Command | None:
+    def decode_nowait(self, request: WriteOperation, body_bytes: int) -> WriteCommand | None:
         """Return the result of :meth:`decode` for a small, valid append, and None for any other request."""
         if not isinstance(request, pb.AppendRequest) or body_bytes > MAX_INLINE_DECODE_BYTES:
             return None
@@ -310,7 +303,7 @@ class StreamsHandlers:
         except BadRequest:  # Which error to report can depend on the stream.
             return None
 
-    async def decode(self, principal: Principal, request: WriteOperation) -> Command | Lookup:
+    async def decode(self, principal: Principal, request: WriteOperation) -> WriteCommand | Lookup:
         """Validate an authorized request without waiting for any shard. Raises BadRequest."""
         path, limits = request.path, self._limits
         match request:
@@ -326,12 +319,8 @@ class StreamsHandlers:
                 if fork is not None and (request.body or request.lease.final_message):
                     return partial(self._decode_fork_with_data, request, fork, owner)
                 return await self._decode_create(request, fork, None, owner)
-            case pb.DeleteRequest():
-                return Delete(path)
-            case pb.ReplaceMetadataRequest():
-                return codec.decode_replace_metadata(request)
-            case pb.RenewLeaseRequest():
-                return codec.decode_renew_lease(request, limits)
+            case _:
+                return codec.decode_small_write(request, limits)
 
     async def _decode_create(
         self, request: pb.CreateRequest, fork: Fork | None, source_type: str | None, owner: str | None
@@ -355,24 +344,15 @@ class StreamsHandlers:
             raise RpcFailure(encode_write_rejection(TypeMismatch(result.content_type)))
         raise error
 
-    def submit(self, command: Command, traceparent: str = "") -> WriteFuture:
+    def submit(self, command: WriteCommand, traceparent: str = "") -> WriteFuture:
         """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""
         if traceparent and self.span_factory is not None:
             with self.span_factory.use_parent(traceparent):
                 return self.submit(command)
-        streams = self._joined.streams
-        if isinstance(command, Append):
-            future = streams.append(command)
+        future = self._joined.streams.submit(command)
+        if type(command) is Append:
             future.add_done_callback(partial(count_append, self._metrics, len(command.body)))
-            return future
-        if isinstance(command, Create):
-            return streams.create(command)
-        if isinstance(command, ReplaceMetadata):
-            return streams.replace_metadata(command)
-        if isinstance(command, RenewLease):
-            return streams.renew_lease(command)
-        assert isinstance(command, Delete)
-        return streams.delete(command)
+        return future
 
     async def _run_decoder(self, size: int, decode: Callable[[], T]) -> T:
         """Call ``decode``, in a thread if the body is large, so that it does not block the event loop."""

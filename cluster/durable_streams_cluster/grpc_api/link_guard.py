@@ -5,7 +5,9 @@ assumes to be in range. The guard admits only what a client's request can produc
 not parse bodies again: the gateway has done that, and its token may replace any stream anyway.
 """
 
+from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Any
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.future import WriteFuture
@@ -24,7 +26,7 @@ from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest, v
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.write import count_append
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata, WriteCommand
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
@@ -44,13 +46,23 @@ class LinkGuard:
         self._limits = limits
         self._metrics = metrics
         self._sampler = LatencySampler(metrics.grpc_call_seconds["Link"], metrics.monotonic_ns)
+        self._checks: Mapping[type, Callable[[Any], None]] = {
+            Create: self._check_create,
+            RenewLease: self._check_renew_lease,
+            Delete: lambda _: None,
+            ReplaceMetadata: _check_replace_metadata,
+        }
+        """The check of each command other than ``Append`` that a gateway may send, by its exact type."""
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID known here for the shard of ``path``."""
         return self._streams.last_stream_id(path)
 
-    def append(self, command: Append) -> WriteFuture:
-        """Validate and submit an append, and count it if it is stored."""
+    def submit(self, command: WriteCommand) -> WriteFuture:
+        """Validate and submit a write. Count it if it is an append that stores data."""
+        if type(command) is not Append:
+            self._check_other(command)
+            return self._streams.submit(command)
         limits, body = self._limits, command.body
         if command.is_quota_exempt or command.quota is not None or command.reject_unless_noop:
             raise BadRequest("command", _NODE_ONLY)
@@ -68,7 +80,7 @@ class LinkGuard:
         if command.if_match is not None:
             _check_offset(command.if_match, "if_match")
             validation.check_single_precondition(command, "if_match", "producer")
-        future = self._streams.append(command)
+        future = self._streams.submit(command)
         future.add_done_callback(partial(count_append, self._metrics, len(body)))
         if self._sampler.skip:
             self._sampler.skip -= 1
@@ -76,12 +88,17 @@ class LinkGuard:
             future.add_done_callback(self._sampler.start())
         return future
 
-    def create(self, command: Create) -> WriteFuture:
-        """Validate and submit a creation."""
-        node_fields = (command.default_ttl_s, command.max_bytes, command.resolved_fork, command.quota)
-        if command.reject_unless_noop or any(field is not None for field in node_fields):
+    def _check_other(self, command: WriteCommand) -> None:
+        properties, check = validation.validate_write_command(command), self._checks.get(type(command))
+        if check is None:
+            raise BadRequest("command", f"is {type(command).__name__}, which only a node may send")
+        node_values = (getattr(command, field) for field in properties.node_only_fields)
+        if any(value is not None and value is not False for value in node_values):
             raise BadRequest("command", _NODE_ONLY)
         self._paths.validate(command.path)
+        check(command)
+
+    def _check_create(self, command: Create) -> None:
         validation.check_body_size(len(command.body), self._limits)
         self._check_content(b"", command.content_type)
         validation.validate_ttl(command.ttl_s or 0, "ttl_s")
@@ -99,13 +116,8 @@ class LinkGuard:
         if command.lease is not None:
             validation.validate_lease_duration(command.lease.duration_ms, "lease.duration_ms")
             validation.encode_final_message(command.lease.final_message, None, "lease.final_message")
-        return self._streams.create(command)
 
-    def renew_lease(self, command: RenewLease) -> WriteFuture:
-        """Validate and submit a lease renewal."""
-        if command.quota is not None:
-            raise BadRequest("command", _NODE_ONLY)
-        self._paths.validate(command.path)
+    def _check_renew_lease(self, command: RenewLease) -> None:
         if command.holder is not None:
             self._check_producer(command.holder.producer_id, command.holder.epoch)
         if command.duration_ms is not None:
@@ -113,23 +125,6 @@ class LinkGuard:
         final_message = validation.encode_final_message(command.final_message or b"", None, "final_message")
         if final_message or command.content_type is not None:
             validation.validate_content_type(command.content_type or "", "content_type", self._limits)
-        return self._streams.renew_lease(command)
-
-    def delete(self, command: Delete) -> WriteFuture:
-        """Validate and submit a deletion."""
-        if type(command) is not Delete:
-            raise BadRequest("command", _NODE_ONLY)
-        self._paths.validate(command.path)
-        return self._streams.delete(command)
-
-    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
-        """Validate and submit a metadata replacement."""
-        if command.quota is not None:
-            raise BadRequest("command", _NODE_ONLY)
-        self._paths.validate(command.path)
-        _check_metadata(command.user_metadata)
-        validation.parse_metadata_precondition(command.if_match, "if_match")
-        return self._streams.replace_metadata(command)
 
     async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
         """Return a stream's metadata."""
@@ -186,6 +181,11 @@ class LinkGuard:
 def _check_offset(offset: Offset, field: str) -> None:
     validate_integer(offset.generation, field, MAX_OFFSET_PART)
     validate_integer(offset.position, field, MAX_OFFSET_PART)
+
+
+def _check_replace_metadata(command: ReplaceMetadata) -> None:
+    _check_metadata(command.user_metadata)
+    validation.parse_metadata_precondition(command.if_match, "if_match")
 
 
 def _check_metadata(stored: str) -> None:

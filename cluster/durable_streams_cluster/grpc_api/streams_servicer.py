@@ -10,13 +10,12 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal
-from durable_streams_cluster.grpc_api.codec import EncodedOutcome
+from durable_streams_cluster.grpc_api.codec import EncodedOutcome, WriteOperation, body_size
 from durable_streams_cluster.grpc_api.errors import encode_cluster_error
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner, abort
-from durable_streams_cluster.grpc_api.write import WriteOperation, body_size
 from durable_streams_proto.slots import MAX_SHARDS
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsServicer, add_StreamsServicer_to_server

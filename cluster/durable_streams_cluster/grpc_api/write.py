@@ -12,11 +12,11 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unauthenticated, Unavailable
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.codec import encode_write_responses
+from durable_streams_cluster.grpc_api.codec import WriteOperation, body_size, encode_write_responses
 from durable_streams_cluster.grpc_api.errors import RpcFailure, encode_bad_request, encode_cluster_error
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, check_fields
 from durable_streams_cluster.grpc_api.write_order import WriteOrder
-from durable_streams_cluster.streams.commands import Command
+from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -37,10 +37,7 @@ MAX_BATCH_RESPONSES = 1000
 YIELD_INTERVAL = 100
 """Number of requests that are submitted before yielding to the event loop."""
 
-WriteOperation = (
-    pb.CreateRequest | pb.AppendRequest | pb.DeleteRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
-)
-Lookup = Callable[[], Awaitable[Command]]
+Lookup = Callable[[], Awaitable[WriteCommand]]
 """The rest of a request's decoding. It needs a stream's metadata, so it waits for seconds if that shard is down."""
 
 
@@ -56,15 +53,15 @@ class CommandHandler(Protocol):
         """The highest known stream ID of each shard."""
         ...
 
-    def decode_nowait(self, request: WriteOperation, body_bytes: int) -> Command | None:
+    def decode_nowait(self, request: WriteOperation, body_bytes: int) -> WriteCommand | None:
         """Return the result of :meth:`decode` if it is a command that is available without waiting, otherwise None."""
         ...
 
-    async def decode(self, principal: Principal, request: WriteOperation) -> Command | Lookup:
+    async def decode(self, principal: Principal, request: WriteOperation) -> WriteCommand | Lookup:
         """Validate an authorized request without waiting for any shard. Raises BadRequest."""
         ...
 
-    def submit(self, command: Command, traceparent: str) -> WriteFuture:
+    def submit(self, command: WriteCommand, traceparent: str) -> WriteFuture:
         """Submit a command within the given trace and return the future of its outcome. Raises ClusterError."""
         ...
 
@@ -186,7 +183,7 @@ class WriteCall:
                 self._has_capacity.clear()
                 await self._has_capacity.wait()
 
-    def _hold(self, request: pb.WriteRequest, operation: WriteOperation, command: Command | Lookup) -> WriteFuture:
+    def _hold(self, request: pb.WriteRequest, operation: WriteOperation, command: WriteCommand | Lookup) -> WriteFuture:
         """Submit a request outside the read loop, and return the future of its outcome."""
         future, size, traceparent = WriteFuture(), request.ByteSize(), request.traceparent
 
@@ -246,20 +243,6 @@ class WriteCall:
         else:
             batch.last_stream_ids.extend(stream_ids)
         return batch
-
-
-def body_size(operation: WriteOperation) -> int:
-    """Return the bytes that a write counts against the append rate limit."""
-    if isinstance(operation, pb.AppendRequest):
-        return len(operation.body)
-    if isinstance(operation, pb.DeleteRequest):
-        return 0
-    if isinstance(operation, pb.RenewLeaseRequest):
-        return len(operation.final_message)
-    size = len(operation.metadata.encode())
-    if isinstance(operation, pb.CreateRequest):
-        size += len(operation.body) + len(operation.lease.final_message)
-    return size
 
 
 def _source(operation: WriteOperation) -> str | None:

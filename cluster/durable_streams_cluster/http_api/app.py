@@ -297,7 +297,7 @@ class HttpApp:
                 raise
             return rejection
         try:
-            outcome = await self._streams.append(command)
+            outcome = await self._streams.submit(command)
         except ClusterError as error:
             return responses.from_append_error(error, command)
         return self._fast_path.complete_append(outcome, command, len(body))
@@ -323,22 +323,22 @@ class HttpApp:
         command = await self._decode(requests.decode_create, principal, body, *args)
         final_message = command.lease.final_message if command.lease is not None else b""
         self.auth.charge(principal, append_bytes=len(command.user_metadata or "") + len(final_message))
-        return responses.from_outcome(await self._streams.create(command), request.origin + request.path)
+        return responses.from_outcome(await self._streams.submit(command), request.origin + request.path)
 
     async def _replace_metadata(self, request: Request, path: str, principal: Principal) -> Response:
         command = requests.decode_replace_metadata(path, request.headers)
         self.auth.charge(principal, append_bytes=len(command.user_metadata))
-        return responses.from_outcome(await self._streams.replace_metadata(command))
+        return responses.from_outcome(await self._streams.submit(command))
 
     async def _renew_lease(self, request: Request, path: str, principal: Principal) -> Response:
         body = await self.read_body(request, principal)
         command = requests.decode_renew_lease(path, request.headers, body, self._limits)
         if command.final_message and not body:
             self.auth.charge(principal, append_bytes=len(command.final_message))
-        return responses.from_outcome(await self._streams.renew_lease(command))
+        return responses.from_outcome(await self._streams.submit(command))
 
     async def _delete(self, request: Request, path: str, _principal: Principal) -> Response:
-        return responses.from_outcome(await self._streams.delete(requests.decode_delete(path, request.headers)))
+        return responses.from_outcome(await self._streams.submit(requests.decode_delete(path, request.headers)))
 
     async def _decode(self, decode: Callable[..., T], principal: Principal, body: bytes, *args: object) -> T:
         """Decode a small body inline and a large one in a thread, so that it does not block other requests."""

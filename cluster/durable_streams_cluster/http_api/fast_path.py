@@ -163,7 +163,7 @@ class FastPath:
             return False  # The ASGI path reports the error.
         on_result = partial(self._respond_to_append, request, command, len(body))
         try:
-            future = self._streams.append(command)
+            future = self._streams.submit(command)
         except Exception as error:
             on_result(error)
             return True

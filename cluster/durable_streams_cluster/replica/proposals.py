@@ -9,17 +9,7 @@ import msgspec
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.replica.sessions import Sessions
 from durable_streams_cluster.storage.codecs import Origin, Proposal
-from durable_streams_cluster.streams.commands import (
-    Append,
-    Command,
-    Compact,
-    CompleteFork,
-    Create,
-    ExpireLease,
-    Pin,
-    RenewLease,
-    ReplaceMetadata,
-)
+from durable_streams_cluster.streams.commands import Command
 
 WINDOW_BYTES = 4 * MIB
 """Maximum bytes in flight to the leader: half of a peer connection's send buffer.
@@ -193,32 +183,3 @@ class ProposalQueue(Generic[W]):
         withdrawn = [pending.token for pending in abandoned if not pending.sent_attempts]
         unknown = [pending.token for pending in abandoned if pending.sent_attempts]
         return withdrawn, unknown
-
-
-COMPACTED_RECORD_OVERHEAD_BYTES = 100
-"""Extra size charged for a compacted record: its framing in the entry, and its key in the write batch."""
-
-
-def estimate_size(command: Command) -> int:
-    """Return an upper bound on a command's encoded size: 4 bytes per character, plus 1 KiB for other fields.
-
-    The 1 KiB covers the numbers, an ASCII content type, a Stream-Seq and a metadata version. Every other
-    variable-length field must be counted here, because batches are sized by this estimate.
-    """
-    size = 1024 + 4 * len(command.path)
-    if isinstance(command, Append):
-        size += len(command.body) + (4 * len(command.producer.id) if command.producer is not None else 0)
-    elif isinstance(command, Create):
-        size += 4 * len(command.owner or "") + len(command.user_metadata or "")
-        size += len(command.body) + (4 * len(command.fork.source) if command.fork is not None else 0)
-        size += len(command.lease.final_message) if command.lease is not None else 0
-    elif isinstance(command, RenewLease | ExpireLease):
-        size += 4 * len(command.holder.producer_id) if command.holder is not None else 0
-        size += len(command.final_message or b"") if isinstance(command, RenewLease) else 0
-    elif isinstance(command, ReplaceMetadata):
-        size += len(command.user_metadata)
-    elif isinstance(command, Pin | CompleteFork):
-        size += len(msgspec.msgpack.encode(command))
-    elif isinstance(command, Compact):
-        size += sum(len(record.body) + COMPACTED_RECORD_OVERHEAD_BYTES for record in command.records)
-    return size

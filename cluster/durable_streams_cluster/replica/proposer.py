@@ -12,10 +12,10 @@ from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, Fea
 from durable_streams_cluster.replica.forwarding import ForwardSequencer, reject_as_non_leader
 from durable_streams_cluster.replica.messages import ForwardedBatch, ForwardRejection, RejectReason
 from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
-from durable_streams_cluster.replica.proposals import ProposalQueue, W, estimate_size
+from durable_streams_cluster.replica.proposals import ProposalQueue, W
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.raft_log import RaftLogStore
-from durable_streams_cluster.streams.commands import Append, is_expensive_to_apply, is_urgent
+from durable_streams_cluster.streams.commands import Append, estimate_size, is_expensive_to_apply, is_urgent
 
 HOLD_MS = 20
 """Maximum time that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""

@@ -49,7 +49,7 @@ from durable_streams_cluster.replica.messages import (
     StateHash,
 )
 from durable_streams_cluster.replica.policy import AdmissionPolicy, Prepare
-from durable_streams_cluster.replica.proposals import ProposalQueue, W, estimate_size
+from durable_streams_cluster.replica.proposals import ProposalQueue, W
 from durable_streams_cluster.replica.proposer import Proposer
 from durable_streams_cluster.replica.read_barrier import R, ReadBarrier, ReadBarrierQueue
 from durable_streams_cluster.replica.snapshot_transfer import SnapshotTransfer
@@ -57,7 +57,7 @@ from durable_streams_cluster.replica.snapshots import ReceivedSnapshot, Snapshot
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
-from durable_streams_cluster.streams.commands import Command
+from durable_streams_cluster.streams.commands import Command, estimate_size
 
 _INITIAL_LEADERLESS_TICKS = 1_000_000
 """The initial ``leaderless_ticks`` of a node that has peers."""

@@ -83,10 +83,10 @@ class DirectoryService:
     async def _write(self, directory: Directory, tail: Offset | None) -> bool:
         """Append a version after ``tail``. Return False if the caller must read the stream again."""
         if tail is None:
-            await self._streams.create(Create(DIRECTORY_STREAM, CONTENT_TYPE, None, None, False, b"", None))
+            await self._streams.submit(Create(DIRECTORY_STREAM, CONTENT_TYPE, None, None, False, b"", None))
             return False
         body = msgspec.json.encode(directory)
-        outcome = await self._streams.append(Append(DIRECTORY_STREAM, CONTENT_TYPE, body, False, None, None, tail))
+        outcome = await self._streams.submit(Append(DIRECTORY_STREAM, CONTENT_TYPE, body, False, None, None, tail))
         if not isinstance(outcome, Appended | OffsetMismatch):
             raise Unavailable(f"cannot append to the directory: {type(outcome).__name__}")
         return isinstance(outcome, Appended)

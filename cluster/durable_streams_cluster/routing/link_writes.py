@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
-from durable_streams_cluster.api.future import WriteFuture, WriteResult
+from durable_streams_cluster.api.future import WriteResult
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown
 from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
@@ -23,13 +23,11 @@ from durable_streams_cluster.routing.messages import (
     ClientMessage,
     Draining,
     Write,
-    WriteCommand,
     WriteReply,
     WritesEnded,
     encode,
     encode_result,
 )
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease
 from durable_streams_cluster.streams.outcomes import Appended
 
 DRAIN_TIMEOUT_S = 0.5
@@ -84,13 +82,12 @@ class WriteSubmitter:
             if type(message) is not Write:
                 on_other(message)
             elif self._accepts_writes:
-                command = message.command
                 try:
                     if message.traceparent and self._use_trace_parent is not None:
                         with self._use_trace_parent(message.traceparent):
-                            future = self._submit(command)
+                            future = self._streams.submit(message.command)
                     else:
-                        future = self._streams.append(command) if type(command) is Append else self._submit(command)
+                        future = self._streams.submit(message.command)
                 except ShuttingDown:
                     # Ignore this write and all later ones, so that the client can resend them in order.
                     self.drain()
@@ -117,19 +114,6 @@ class WriteSubmitter:
     def on_link_closed(self) -> None:
         """Ignore all further writes. Those that were submitted continue."""
         self._accepts_writes = False
-
-    def _submit(self, command: WriteCommand) -> WriteFuture:
-        match command:
-            case Append():
-                return self._streams.append(command)
-            case Create():
-                return self._streams.create(command)
-            case RenewLease():
-                return self._streams.renew_lease(command)
-            case Delete():
-                return self._streams.delete(command)
-            case _:
-                return self._streams.replace_metadata(command)
 
     def _on_write_result(self, write_id: int, result: WriteResult) -> None:
         self._pending_writes -= 1

@@ -33,14 +33,7 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
 )
 from durable_streams_cluster.common.limits import MIB
-from durable_streams_cluster.streams.commands import (
-    Append,
-    ConditionalDelete,
-    Create,
-    Delete,
-    RenewLease,
-    ReplaceMetadata,
-)
+from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Outcome
 
@@ -48,8 +41,6 @@ STREAM_WINDOW_BYTES = MIB
 """The flow control window of a streaming call: the cost of unconsumed items at which the server pauses it."""
 ITEM_OVERHEAD_BYTES = 128
 """The cost of an item of a streaming call, in addition to its size."""
-
-WriteCommand = Create | Append | RenewLease | Delete | ConditionalDelete | ReplaceMetadata
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -14,7 +14,7 @@ from durable_streams_cluster.api.interface import (
     Watch,
 )
 from durable_streams_cluster.routing.listing import merge_listings
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_proto.slots import SlotMap
@@ -70,25 +70,9 @@ class Router:
         """Return the highest stream ID known here for each shard."""
         return [shard.last_stream_id("") for shard in self.shards]
 
-    def create(self, command: Create) -> WriteFuture:
-        """Create a stream. A fork is created by its own shard, not by that of its source."""
-        return self._routes[command.path].create(command)
-
-    def append(self, command: Append) -> WriteFuture:
-        """Append to a stream, close it, or both."""
-        return self._routes[command.path].append(command)
-
-    def renew_lease(self, command: RenewLease) -> WriteFuture:
-        """Renew a writer lease, change its terms, or acquire a producer lease."""
-        return self._routes[command.path].renew_lease(command)
-
-    def delete(self, command: Delete) -> WriteFuture:
-        """Delete a stream."""
-        return self._routes[command.path].delete(command)
-
-    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
-        """Replace a stream's user metadata."""
-        return self._routes[command.path].replace_metadata(command)
+    def submit(self, command: WriteCommand) -> WriteFuture:
+        """Submit a write to the shard of its path. A fork is created by its own shard, not by that of its source."""
+        return self._routes[command.path].submit(command)
 
     async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
         """Return a stream's metadata without renewing its TTL."""

@@ -28,7 +28,7 @@ from durable_streams_cluster.routing.messages import Call, Head, ListStreams, Re
 from durable_streams_cluster.routing.read_coalescer import ReadCoalescer, ReadKey
 from durable_streams_cluster.routing.tailer import TailerPool
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S, WriteQueue
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -149,24 +149,8 @@ class ShardClient:
         """Return the highest stream ID that the shard has reported."""
         return status.last_stream_id if (status := self.status) is not None else 0
 
-    def create(self, command: Create) -> WriteFuture:
-        """Create a stream, or confirm that it exists with the same configuration."""
-        return self._writes.submit(command)
-
-    def append(self, command: Append) -> WriteFuture:
-        """Append to a stream, close it, or both."""
-        return self._writes.submit(command)
-
-    def renew_lease(self, command: RenewLease) -> WriteFuture:
-        """Renew a writer lease. A heartbeat shares neither a queue nor a limit with other writes."""
-        return self._writes.submit(command)
-
-    def delete(self, command: Delete) -> WriteFuture:
-        """Delete a stream."""
-        return self._writes.submit(command)
-
-    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
-        """Replace a stream's user metadata."""
+    def submit(self, command: WriteCommand) -> WriteFuture:
+        """Send a write to the shard. A heartbeat shares neither a queue nor a limit with other writes."""
         return self._writes.submit(command)
 
     # ----------------------------------------------------------------------------------------------------------- reads

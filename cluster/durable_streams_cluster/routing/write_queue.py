@@ -11,12 +11,12 @@ from collections.abc import Callable
 from operator import attrgetter
 
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
-from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, validate_write_command
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, MIN_TRANSFER_BYTES_PER_S, URGENT_HEADROOM, Limits
 from durable_streams_cluster.routing.client_link import ClientLink
-from durable_streams_cluster.routing.messages import Write, WriteCommand, encode
-from durable_streams_cluster.streams.commands import Append, RenewLease
+from durable_streams_cluster.routing.messages import Write, encode
+from durable_streams_cluster.streams.commands import Append, WriteCommand
 from durable_streams_cluster.telemetry.metrics import LatencySampler
 
 QUEUE_TIMEOUT_S = 5.0
@@ -88,9 +88,10 @@ class WriteQueue:
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Send a write, or queue it. Raises Overloaded if too many writes or bytes are pending."""
         self._last_id = write_id = self._last_id + 1
+        # The server cannot decode any other command, and would close the link with all of its writes.
+        is_heartbeat = type(command) is not Append and validate_write_command(command).is_urgent(command)
         message = encode(Write(write_id, command, self.traceparent() if self.traceparent is not None else ""))
         size, limits, path = len(message) + WRITE_OVERHEAD_BYTES, self._limits, command.path
-        is_heartbeat = type(command) is RenewLease and command.is_heartbeat
         if self.inflight_bytes + size > limits.max_inflight_bytes or len(self._writes) >= limits.max_pending_proposals:
             self._check_overload(is_heartbeat=is_heartbeat)
         if size > MAX_COMMAND_BYTES:

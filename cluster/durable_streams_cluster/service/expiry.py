@@ -32,13 +32,11 @@ from durable_streams_cluster.streams.commands import (
     Append,
     Command,
     Create,
-    Delete,
     Expire,
     ExpireLease,
     Pin,
-    RenewLease,
-    ReplaceMetadata,
     Touch,
+    WriteCommand,
 )
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
@@ -103,14 +101,14 @@ class ExpiryManager:
                     policy = self._policies.for_path(path)
                     command = replace(command, default_ttl_s=policy.ttl_s, max_bytes=policy.max_bytes)
                 return (*expirations, command)
-            case Delete(path=path) | ReplaceMetadata(path=path) | RenewLease(path=path) | Pin(path=path):
-                return (*self._expire_commands(path, cluster_ms), command)
             case Expire(path=path):
                 # The command may come from a former leader that did not know of later reads. Check the stream
                 # again, and cancel the command if the stream is no longer due.
                 return self._expire_commands(path, cluster_ms) or (replace(command, touched_at=NEVER_TOUCHED),)
             case ExpireLease():
                 return (self._leases.prepare(command),)
+            case _ if isinstance(command, WriteCommand | Pin):
+                return (*self._expire_commands(command.path, cluster_ms), command)
             case _:
                 return (command,)
 

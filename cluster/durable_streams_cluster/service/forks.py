@@ -33,7 +33,7 @@ from durable_streams_cluster.service.fork_intents import IntentCoordinator, wait
 from durable_streams_cluster.service.inherited import InheritedReader
 from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams import forks, intents
-from durable_streams_cluster.streams.commands import Append, Create, Delete, Pin, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import Create, Pin, WriteCommand
 from durable_streams_cluster.streams.outcomes import IntentStored, Outcome
 from durable_streams_proto.slots import SlotMap
 
@@ -44,7 +44,6 @@ MAX_QUEUED_WRITES = 1_000
 MAX_SEARCHES = 4
 """Maximum number of concurrent probes, and of concurrent full searches. Each holds one append in memory."""
 
-WriteCommand = Create | Append | Delete | RenewLease | ReplaceMetadata
 ForkCommand = TypeVar("ForkCommand", Create, Pin)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import StorageError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.forks import WriteCommand
+from durable_streams_cluster.streams.commands import WriteCommand
 
 
 class HeldWrites:

@@ -33,7 +33,7 @@ from durable_streams_cluster.api.interface import (
     format_stream_id,
 )
 from durable_streams_cluster.api.shards import ShardCalls
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.validation import BadRequest, validate_write_command
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
@@ -46,7 +46,7 @@ from durable_streams_cluster.service.backup_holds import BackupHolds
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.fork_intents import IntentCoordinator
 from durable_streams_cluster.service.fork_protocol import ForkSteps
-from durable_streams_cluster.service.forks import ForkResolver, WriteCommand
+from durable_streams_cluster.service.forks import ForkResolver
 from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.service.inherited import InheritedReader, InheritedRecords, SegmentLost
 from durable_streams_cluster.service.leases import LeaseManager
@@ -63,7 +63,7 @@ from durable_streams_cluster.service.stream_info import describe_listed_stream, 
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.streams import read
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata
+from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, Create, WriteCommand
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
@@ -169,23 +169,27 @@ class LocalStreamService:
         """Return the highest stream ID that this node has applied."""
         return self._view.group_state().next_stream_id - 1
 
-    def create(self, command: Create) -> WriteFuture:
-        """Create a stream, or confirm that it exists with the same configuration."""
-        size = COMMAND_OVERHEAD_BYTES + len(command.body) + len(command.user_metadata or "")
-        return self._submit(command, size + (len(command.lease.final_message) if command.lease is not None else 0))
-
-    def append(self, command: Append) -> WriteFuture:
-        """Append to a stream, close it, or both."""
+    def submit(self, command: WriteCommand) -> WriteFuture:
+        """Check a write against its prefix policy and its owner's quota, and propose it."""
+        if type(command) is not Append:
+            return self._submit_other(command)
         future = self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.body))
         if self.retention.is_enabled:
             future.add_done_callback(lambda _: self.retention.on_append(command.path))
         return future
 
-    def renew_lease(self, command: RenewLease) -> WriteFuture:
-        """Renew a writer lease, change its terms, or acquire a producer lease."""
-        if command.is_heartbeat:  # It must not wait for the checks of earlier writes.
-            return self._group.propose(command, COMMAND_OVERHEAD_BYTES)
-        return self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.final_message or b""))
+    def _submit_other(self, command: WriteCommand) -> WriteFuture:
+        properties = validate_write_command(command)
+        size = COMMAND_OVERHEAD_BYTES + properties.payload_bytes(command)
+        if properties.is_urgent(command):  # It must not wait for the checks of earlier writes.
+            return self._group.propose(command, size)
+        if not properties.removes_data:
+            return self._submit(command, size)
+        ref = self._view.find(command.path)
+        future = self._submit(command, size)
+        if ref is not None:
+            future.add_done_callback(lambda result: self.expiry.forget(ref) if isinstance(result, Deleted) else None)
+        return self._outbox.deliver_after(future)
 
     def _validate(self, command: WriteCommand, size: int) -> WriteFuture:
         """Check a write against its prefix policy. Raises BadRequest if the policy rejects it."""
@@ -208,9 +212,7 @@ class LocalStreamService:
             # Writes may still be held after a reload of the auth file has removed the last quota.
             if authenticator is None or not (authenticator.has_owner_quotas or self._quota_gate.held.last_by_path):
                 return self._propose(command, size)
-            if not isinstance(command, Delete):
-                command = attach_quota(command, self._view, authenticator, self.remote_usage)
-            return self._quota_gate.submit(command, size)
+            return self._quota_gate.submit(attach_quota(command, self._view, authenticator, self.remote_usage), size)
         except StorageError as error:
             raise self._fail_node(error) from error
 
@@ -225,32 +227,14 @@ class LocalStreamService:
         return self._group.propose(command, size)
 
     def _check_policy(self, command: WriteCommand) -> Iterator[None]:
-        if isinstance(command, (Delete, ReplaceMetadata)):
-            return
         policy = self._policies.for_path(command.path)
-        if isinstance(command, RenewLease):
-            command = Append(command.path, command.content_type, command.final_message or b"", False, None, None)
-        if command.body:
-            for validate in self._validators:
-                yield from validate(command, policy)
-        if isinstance(command, Create) and command.lease is not None and command.lease.final_message:
-            for validate in self._validators:
-                yield from validate(replace(command, body=command.lease.final_message), policy)
+        for write in COMMAND_PROPERTIES[type(command)].policy_inputs(command):
+            if write.body:
+                for validate in self._validators:
+                    yield from validate(write, policy)
         fork = command.fork if isinstance(command, Create) and policy.validate_state_events else None
         if fork is not None and not self._policies.for_path(fork.source).validate_state_events:
             raise BadRequest("fork", "must have a source with the validate-state-events policy, as this path has it")
-
-    def replace_metadata(self, command: ReplaceMetadata) -> WriteFuture:
-        """Replace a stream's user metadata."""
-        return self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.user_metadata))
-
-    def delete(self, command: Delete) -> WriteFuture:
-        """Delete a stream."""
-        ref = self._view.find(command.path)
-        future = self._submit(command, COMMAND_OVERHEAD_BYTES)
-        if ref is not None:
-            future.add_done_callback(lambda result: self.expiry.forget(ref) if isinstance(result, Deleted) else None)
-        return self._outbox.deliver_after(future)
 
     # -------------------------------------------------------------------------------------------------------- reads
 

@@ -17,29 +17,24 @@ from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.expiry import ExpiryManager
-from durable_streams_cluster.service.forks import WriteCommand
 from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.service.remote_usage import RemoteUsage
 from durable_streams_cluster.streams import producers, state_machine, usage
 from durable_streams_cluster.streams.commands import (
+    COMMAND_PROPERTIES,
     Append,
     AppendQuota,
     Create,
-    Delete,
     Quota,
-    RenewLease,
-    ReplaceMetadata,
     Stamp,
+    WriteCommand,
 )
 from durable_streams_cluster.streams.outcomes import QuotaExceeded
 from durable_streams_cluster.streams.view import StreamView
 
 
 def attach_quota(
-    command: Create | Append | RenewLease | ReplaceMetadata,
-    view: StreamView,
-    authenticator: Authenticator,
-    remote_usage: RemoteUsage,
+    command: WriteCommand, view: StreamView, authenticator: Authenticator, remote_usage: RemoteUsage
 ) -> WriteCommand:
     """Return the command with the quota that the state machine must enforce for it.
 
@@ -49,7 +44,7 @@ def attach_quota(
     Raises:
         StorageError: The store cannot be read.
     """
-    if not authenticator.has_owner_quotas:
+    if not (authenticator.has_owner_quotas and COMMAND_PROPERTIES[type(command)].needs_quota):
         return command
     if isinstance(command, Create):
         if command.owner is None:
@@ -102,7 +97,7 @@ class QuotaGate:
             future = self.held.hold(command, size, None, self._propose)
         else:
             future = self._propose(command, size)
-        if isinstance(command, Delete):
+        if COMMAND_PROPERTIES[type(command)].removes_data:
             self._deletes_in_flight[owner] += 1
             future.add_done_callback(lambda _: self._finish_delete(owner))
         return future
@@ -126,22 +121,21 @@ class QuotaGate:
 
     def _find_violation(self, command: WriteCommand, owner: str | None) -> QuotaExceeded | None:
         """Return the refusal if the state machine would refuse the write for its quota in the local state."""
-        if isinstance(command, Delete) or command.quota is None or owner is None or owner in self._deletes_in_flight:
-            return None
-        used = self._group.view.usage(owner)
-        if isinstance(command, RenewLease) or (isinstance(command, Create) and command.lease is not None):
-            fits = False  # These are rare enough to leave the calculation to the dry run.
-        elif isinstance(command, Create):
-            fits = usage.check_create(command.quota, used, len(command.body) + len(command.user_metadata or "")) is None
-        else:
-            if isinstance(command, Append):
-                size = len(command.body) + (producers.state_size(command.producer.id) if command.producer else 0)
-            else:
-                size = len(command.user_metadata)
-            used_bytes = used.stored_bytes + command.quota.remote_bytes
-            fits = command.quota.max_bytes is None or used_bytes + size <= command.quota.max_bytes
-        if fits:
+        if owner is None or owner in self._deletes_in_flight or self._certainly_fits(command, owner):
             return None
         # A dry run tells a write that needs space from a duplicate or another no-op. The time does not affect that.
         outcome = state_machine.apply(self._group.view, command, Stamp(0, 0)).outcome
         return outcome if isinstance(outcome, QuotaExceeded) else None
+
+    def _certainly_fits(self, command: WriteCommand, owner: str) -> bool:
+        """Return whether a write is within the quota by a cheap estimate. Rare writes are left to the dry run."""
+        if type(command) is Append:
+            if (quota := command.quota) is None or quota.max_bytes is None:
+                return True
+            size = len(command.body) + (producers.state_size(command.producer.id) if command.producer else 0)
+            return self._group.view.usage(owner).stored_bytes + quota.remote_bytes + size <= quota.max_bytes
+        properties = COMMAND_PROPERTIES[type(command)]
+        if type(command) is Create and command.lease is None and command.quota is not None:
+            size = properties.payload_bytes(command)
+            return usage.check_create(command.quota, self._group.view.usage(owner), size) is None
+        return not properties.needs_quota

@@ -1,13 +1,17 @@
-"""The commands of the replicated log.
+"""The commands of the replicated log, and the table of their properties.
 
 A command carries the request but not the time. The leader assigns the time once (``Stamp``), so that every replica
 reaches the same result. Tags and field order are the stored format (``storage.codecs``): never reuse a tag, and add
 fields only at the end and with a default.
+
+To add a command, follow "Add a write command" in CONTRIBUTING.md.
 """
 
-from typing import ClassVar, TypeGuard
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from durable_streams_cluster.streams.metadata import Fork as Fork  # noqa: PLC0414 (re-export)
 from durable_streams_cluster.streams.metadata import ForkOrigin, StreamRef
@@ -366,14 +370,15 @@ class FinishRecovery(msgspec.Struct, frozen=True, array_like=True, tag=50):
     path: ClassVar[str] = ""
 
 
-Command = (
-    Create
-    | Append
-    | RenewLease
-    | ExpireLease
-    | Delete
-    | ConditionalDelete
-    | ReplaceMetadata
+WriteCommand = Create | Append | RenewLease | Delete | ConditionalDelete | ReplaceMetadata
+"""The commands that ``StreamService.submit`` and links accept.
+
+Each addresses the stream at its ``path``. The leader first expires that stream if it is due, and the state machine
+rejects the command if the path belongs to another shard or is reserved by a fork intent.
+"""
+
+InternalCommand = (
+    ExpireLease
     | Touch
     | Expire
     | RescheduleExpiry
@@ -392,27 +397,147 @@ Command = (
     | ReauditPin
     | FinishRecovery
 )
+"""The commands that a node proposes only to its own Raft group."""
+
+Command = WriteCommand | InternalCommand
+
+# ---------------------------------------------------------------------------------------------------------- properties
+
+COMPACTED_RECORD_OVERHEAD_BYTES = 100
+"""Extra size charged for a compacted record: its framing in the entry, and its key in the write batch."""
+
+C = TypeVar("C")
 
 
-def consumes_disk_space(command: Command) -> TypeGuard[Create | Append | RenewLease | ReplaceMetadata | Compact]:
-    """Return whether a command consumes disk space without freeing any.
+def _always(_command: object) -> bool:
+    return True
 
-    All other commands free space or need almost none, and must proceed on a full disk.
+
+def _never(_command: object) -> bool:
+    return False
+
+
+class CommandProperties(msgspec.Struct, Generic[C], frozen=True, kw_only=True):
+    """The treatment of one type of command on its way to the state machine. Each function takes the command."""
+
+    payload_bytes: Callable[[C], int] = lambda _: 0
+    """The size of the client's data, which counts against the limit on bytes in flight."""
+    other_bytes: Callable[[C], int] = lambda _: 0
+    """An upper bound on the encoded size of the other variable-length fields; see ``estimate_size``."""
+    consumes_disk_space: Callable[[C], bool] = _never
+    """Whether the command consumes disk space without freeing any. All others must proceed on a full disk."""
+    is_urgent: Callable[[C], bool] = _never
+    """Whether the command is admitted despite overload. It skips policies and quotas, and may overtake other writes."""
+    is_expensive_to_apply: Callable[[C], bool] = _never
+    """Whether applying the command may visit every ancestor of a fork, or store a large intent's body."""
+    policy_inputs: Callable[[C], Sequence[Create | Append]] = lambda _: ()
+    """The data that the command may add to the stream, as writes for the validators of the prefix policy."""
+    needs_quota: bool = False
+    """Whether the receiving node must put the owner's quota into the command's ``quota`` field."""
+    removes_data: bool = False
+    """Whether a write command may free up quota or delete its stream."""
+    is_recovery_step: bool = False
+    """Whether a shard may propose the command before it has finished its unsafe recovery."""
+    node_only_fields: tuple[str, ...] = ()
+    """The fields that a gateway must leave at None or False."""
+
+
+def _stream_lease_message(command: Create) -> bytes:
+    return command.lease.final_message if command.lease is not None else b""
+
+
+def _holder_bytes(command: RenewLease | ExpireLease) -> int:
+    return 4 * len(command.holder.producer_id) if command.holder is not None else 0
+
+
+def _encoded_bytes(command: Command) -> int:
+    return len(msgspec.msgpack.encode(command))
+
+
+COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
+    Create: CommandProperties[Create](
+        payload_bytes=lambda c: len(c.body) + len(c.user_metadata or "") + len(_stream_lease_message(c)),
+        other_bytes=lambda c: 4 * len(c.owner or "") + (4 * len(c.fork.source) if c.fork is not None else 0),
+        consumes_disk_space=_always,
+        is_expensive_to_apply=lambda c: c.fork is not None,
+        policy_inputs=lambda c: (c, replace(c, body=_stream_lease_message(c))),
+        needs_quota=True,
+        node_only_fields=("default_ttl_s", "max_bytes", "resolved_fork", "quota", "reject_unless_noop"),
+    ),
+    # The fast paths for appends repeat parts of this row, to save function calls. Tests check that they agree with it.
+    Append: CommandProperties[Append](
+        payload_bytes=lambda c: len(c.body),
+        other_bytes=lambda c: 4 * len(c.producer.id) if c.producer is not None else 0,
+        consumes_disk_space=lambda c: bool(c.body),
+        policy_inputs=lambda c: (c,),
+        needs_quota=True,
+        node_only_fields=("is_quota_exempt", "quota", "reject_unless_noop"),
+    ),
+    RenewLease: CommandProperties[RenewLease](
+        payload_bytes=lambda c: len(c.final_message or b""),
+        other_bytes=_holder_bytes,
+        consumes_disk_space=lambda c: not c.is_heartbeat,
+        is_urgent=lambda c: c.is_heartbeat,
+        policy_inputs=lambda c: (Append(c.path, c.content_type, c.final_message or b"", False, None, None),),
+        needs_quota=True,
+        node_only_fields=("quota",),
+    ),
+    Delete: CommandProperties[Delete](is_expensive_to_apply=_always, removes_data=True),
+    ConditionalDelete: CommandProperties[ConditionalDelete](is_expensive_to_apply=_always, removes_data=True),
+    ReplaceMetadata: CommandProperties[ReplaceMetadata](
+        payload_bytes=lambda c: len(c.user_metadata),
+        consumes_disk_space=_always,
+        needs_quota=True,
+        node_only_fields=("quota",),
+    ),
+    ExpireLease: CommandProperties[ExpireLease](other_bytes=_holder_bytes, is_urgent=_always),
+    Touch: CommandProperties[Touch](),
+    Expire: CommandProperties[Expire](is_expensive_to_apply=_always),
+    RescheduleExpiry: CommandProperties[RescheduleExpiry](),
+    Trim: CommandProperties[Trim](is_expensive_to_apply=_always),
+    Compact: CommandProperties[Compact](
+        other_bytes=lambda c: sum(len(record.body) + COMPACTED_RECORD_OVERHEAD_BYTES for record in c.records),
+        consumes_disk_space=lambda c: bool(c.records),
+    ),
+    AssignSlots: CommandProperties[AssignSlots](),
+    Pin: CommandProperties[Pin](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
+    Unpin: CommandProperties[Unpin](is_expensive_to_apply=_always),
+    ConfirmPin: CommandProperties[ConfirmPin](),
+    ConfirmUnpin: CommandProperties[ConfirmUnpin](),
+    CompleteFork: CommandProperties[CompleteFork](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
+    AbortFork: CommandProperties[AbortFork](),
+    Hold: CommandProperties[Hold](),
+    Release: CommandProperties[Release](),
+    RestorePin: CommandProperties[RestorePin](is_recovery_step=True),
+    ReauditPin: CommandProperties[ReauditPin](is_recovery_step=True),
+    FinishRecovery: CommandProperties[FinishRecovery](is_recovery_step=True),
+}
+"""The properties of each command, by its exact type. A subclass needs its own row."""
+
+
+def estimate_size(command: Command) -> int:
+    """Return an upper bound on a command's encoded size: 4 bytes per character, plus 1 KiB for other fields.
+
+    The 1 KiB covers the numbers, an ASCII content type, a Stream-Seq and a metadata version. The command's properties
+    must count every other variable-length field, because batches are sized by this estimate.
     """
-    if isinstance(command, Append):
-        return bool(command.body)
-    if isinstance(command, RenewLease):
-        return not command.is_heartbeat
-    return bool(command.records) if isinstance(command, Compact) else isinstance(command, Create | ReplaceMetadata)
+    size = 1024 + 4 * len(command.path)
+    if type(command) is Append:
+        return size + len(command.body) + (4 * len(command.producer.id) if command.producer is not None else 0)
+    properties = COMMAND_PROPERTIES[type(command)]
+    return size + properties.payload_bytes(command) + properties.other_bytes(command)
+
+
+def consumes_disk_space(command: Command) -> bool:
+    """Return whether a command consumes disk space without freeing any."""
+    return COMMAND_PROPERTIES[type(command)].consumes_disk_space(command)
 
 
 def is_urgent(command: Command) -> bool:
-    """Return whether a command is a heartbeat or a lease expiry, which are admitted despite overload."""
-    return command.is_heartbeat if isinstance(command, RenewLease) else isinstance(command, ExpireLease)
+    """Return whether a command is admitted despite overload."""
+    return COMMAND_PROPERTIES[type(command)].is_urgent(command)
 
 
 def is_expensive_to_apply(command: Command) -> bool:
-    """Return whether applying a command may visit every ancestor of a fork, or store a large intent's body."""
-    if isinstance(command, Create):
-        return command.fork is not None
-    return isinstance(command, (Delete, Expire, Trim, Pin, Unpin, CompleteFork))
+    """Return whether applying a command may take long."""
+    return COMMAND_PROPERTIES[type(command)].is_expensive_to_apply(command)

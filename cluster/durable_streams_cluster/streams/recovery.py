@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.streams import forks
 from durable_streams_cluster.streams.commands import (
+    COMMAND_PROPERTIES,
     Command,
     FinishRecovery,
     ReauditPin,
@@ -55,7 +56,7 @@ def is_allowed_while_recovering(command: Command) -> bool:
     Any other command could remove data whose pin was lost, or issue an offset below a lost one. The directory must
     stay writable, because other recovered shards have to register before shard 0 can reach them.
     """
-    if isinstance(command, RestorePin | ReauditPin | FinishRecovery):
+    if COMMAND_PROPERTIES[type(command)].is_recovery_step:
         return True
     return bool(command.path) and slot_of(command.path) == DIRECTORY_SLOT
 

@@ -55,6 +55,7 @@ from durable_streams_cluster.streams.commands import (
     Touch,
     Trim,
     Unpin,
+    WriteCommand,
 )
 from durable_streams_cluster.streams.generations import raise_generation_floor, start_generation
 from durable_streams_cluster.streams.metadata import (
@@ -108,14 +109,14 @@ class Applied(msgspec.Struct, frozen=True):
 
 def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
     """Compute the effects of one command. The caller stores the writes."""
-    if isinstance(command, Create | RenewLease | Delete | ReplaceMetadata) and (
+    if isinstance(command, Append):
+        outcomes, writes = append.apply_appends(view, (command,), stamp)
+        return Applied(outcomes[0], writes, (command.path,) if writes else ())
+    if isinstance(command, WriteCommand) and (
         rejection := ownership.check_ownership(view, command.path) or intents.check_path(view, command.path)
     ):
         return Applied(rejection)
     match command:
-        case Append():
-            outcomes, writes = append.apply_appends(view, (command,), stamp)
-            return Applied(outcomes[0], writes, (command.path,) if writes else ())
         case Create():
             return _create(view, command, stamp)
         case RenewLease():

@@ -30,8 +30,8 @@ from durable_streams_cluster.replica.messages import (
     ReadIndexRequest,
     SnapshotChunk,
 )
-from durable_streams_cluster.replica.proposals import estimate_size as command_size
 from durable_streams_cluster.storage.snapshot import pairs_crc
+from durable_streams_cluster.streams.commands import estimate_size as command_size
 from durable_streams_cluster.transport.send_queue import Lane
 
 FORMAT = 1

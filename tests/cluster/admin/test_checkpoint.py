@@ -26,7 +26,7 @@ STORED_IDENTITY = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
 async def checkpoint_service(directory: Path) -> AsyncIterator[tuple[CheckpointService, LocalStreamService]]:
     async with serve_directory(directory) as (streams, driver):
         IdentityFile(directory).write(STORED_IDENTITY)
-        await streams.create(create("s", body=b"x" * 100_000))
+        await streams.submit(create("s", body=b"x" * 100_000))
         yield CheckpointService(directory, driver._ready_loop._kv, driver, STORED_IDENTITY), streams  # type: ignore[arg-type]
 
 
@@ -51,7 +51,7 @@ async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path
         first = FakeClient()
         serve_task = asyncio.create_task(checkpoints.serve(first.read, first.send))
         while not first.responses:
-            assert isinstance(await streams.append(append("s", b"y")), Appended)
+            assert isinstance(await streams.submit(append("s", b"y")), Appended)
         with pytest.raises(Overloaded, match="already in progress"):
             await checkpoints.serve(first.read, first.send)
         assert (tmp_path / "checkpoint" / "db" / "CURRENT").exists()
@@ -82,7 +82,7 @@ async def test_node_keeps_serving_after_failed_checkpoint(tmp_path: Path) -> Non
         client = FakeClient()
         with pytest.raises(Unavailable, match="cannot create checkpoint"):
             await checkpoints.serve(client.read, client.send)
-        assert isinstance(await streams.append(append("s", b"y")), Appended)
+        assert isinstance(await streams.submit(append("s", b"y")), Appended)
 
 
 async def test_removes_leftover_checkpoint_at_startup(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ def leader_status(name: str, term: int, committed: int, **match: int) -> NodeSta
 
 async def test_single_node_reports_own_status() -> None:
     world = await start_node()
-    await world.streams.create(create("a"))
+    await world.streams.submit(create("a"))
     stored_identity = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
     readiness = ReadinessStatus(["disk: almost full"], draining=True)
     response = await StatusReporter(

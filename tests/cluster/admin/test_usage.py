@@ -17,8 +17,8 @@ async def test_pages_sum_usage_over_shards(monkeypatch: pytest.MonkeyPatch) -> N
         lister, _ = (usage.UsageLister(node.group.view, node.calls) for node in deployment.shards)
         for shard, owner in ((0, "a"), (0, "b"), (0, "c"), (1, "b"), (1, "c")):
             command = replace(create(deployment.path_on(shard, owner)), owner=owner, body=b"123")
-            await deployment.shards[shard].local.create(command)
-        await deployment.shards[0].local.create(create(deployment.path_on(0, "unowned")))
+            await deployment.shards[shard].local.submit(command)
+        await deployment.shards[0].local.submit(create(deployment.path_on(0, "unowned")))
 
         async def page(after: str) -> list[tuple[str, int, int]]:
             return [(row.owner, row.streams, row.stored_bytes) for row in (await lister.list_owners(after)).owners]

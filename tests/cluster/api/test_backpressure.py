@@ -46,9 +46,9 @@ def test_unsent_bytes_determine_page_size_and_admission(
 
 async def test_page_respects_max_bytes_without_splitting_appends() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     for _ in range(10):
-        await world.streams.append(append("s", b"x" * 100))
+        await world.streams.submit(append("s", b"x" * 100))
     sizes = []
     for max_bytes in (None, 250, 1, None):
         result = await world.streams.read("s", START, max_bytes)

@@ -49,14 +49,14 @@ async def test_aborts_request_that_waits_for_its_client(request_line: str, polic
     world = await start_node()
     authenticator = make_authenticator(world.clock)
     app = http_app(world.streams, world.limits, world.clock, world.metrics, authenticator=authenticator)
-    await world.streams.create(create("billing/1"))
+    await world.streams.submit(create("billing/1"))
     exchange = asgi.parse(f"{request_line}\nauthorization: Bearer {STATIC_TOKEN}\ncontent-type: text/plain\n\nslow")
     exchange.more_body = exchange.paused = True
     exchange.start(app)
     await settle()
     authenticator.set_policy(parse(policy))
     await asyncio.sleep(GRACE_PERIOD_S + 0.1)
-    await world.streams.append(append("billing/1", b"secret"))
+    await world.streams.submit(append("billing/1", b"secret"))
     exchange.more_body = False
     exchange.send_chunk(b" body")
     exchange.resume_reading()

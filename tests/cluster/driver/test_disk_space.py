@@ -179,20 +179,20 @@ def test_full_disk_rejects_only_writes_that_consume_space(caplog: pytest.LogCapt
     async def main() -> None:
         world = await start_node()
         for path in ("s", "t"):
-            await world.streams.create(create(path, ttl_s=100))
-        await world.streams.append(append("s", b"kept"))
+            await world.streams.submit(create(path, ttl_s=100))
+        await world.streams.submit(append("s", b"kept"))
         await set_free_space(world, RESERVE - 1)
         with pytest.raises(StorageFull, match="nothing was stored"):
-            await world.streams.append(append("s"))
+            await world.streams.submit(append("s"))
         with pytest.raises(StorageFull, match="nothing was stored"):
-            await world.streams.create(create("new"))
+            await world.streams.submit(create("new"))
         assert await content(world, "s") == b"kept"
         assert not await stream_exists(world, "new")
-        assert isinstance(await world.streams.create(create("s", ttl_s=100)), Created), "the stream already exists"
-        closed = await world.streams.append(Append("t", "text/plain", b"", True, None, None))
+        assert isinstance(await world.streams.submit(create("s", ttl_s=100)), Created), "the stream already exists"
+        closed = await world.streams.submit(Append("t", "text/plain", b"", True, None, None))
         assert isinstance(closed, Appended)
         assert closed.closed
-        assert isinstance(await world.streams.delete(Delete("t")), Deleted)
+        assert isinstance(await world.streams.submit(Delete("t")), Deleted)
         await asyncio.sleep(50)
         assert isinstance(
             await world.streams.read("s", OffsetSentinel.START), Page
@@ -208,10 +208,10 @@ def test_full_disk_rejects_only_writes_that_consume_space(caplog: pytest.LogCapt
 
 async def test_full_disk_acknowledges_duplicate_batch() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
 
     async def batch(epoch: int, seq: int) -> object:
-        return await world.streams.append(Append("s", "text/plain", b"x", False, None, Producer("p", epoch, seq)))
+        return await world.streams.submit(Append("s", "text/plain", b"x", False, None, Producer("p", epoch, seq)))
 
     await batch(1, 0)
     await set_free_space(world, RESERVE - 1)
@@ -227,15 +227,15 @@ async def test_full_disk_acknowledges_duplicate_batch() -> None:
 async def test_noop_write_stores_nothing_if_stream_is_replaced_in_flight() -> None:
     """Regression: a write that was admitted as a no-op was stored, because a delete was applied before it."""
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     batch = Append("s", "text/plain", b"x", False, None, Producer("p", 0, 0))
-    await world.streams.append(batch)
-    await world.streams.create(create("t"))
+    await world.streams.submit(batch)
+    await world.streams.submit(create("t"))
     world.disk.hold = True
-    in_flight = [world.streams.delete(Delete("s")), world.streams.create(create("s"))]
-    in_flight.append(world.streams.delete(Delete("t")))
+    in_flight = [world.streams.submit(Delete("s")), world.streams.submit(create("s"))]
+    in_flight.append(world.streams.submit(Delete("t")))
     world.driver.admission._space.record_measurement(make_space(RESERVE - 1))
-    refused = [world.streams.append(batch), world.streams.create(create("t"))]
+    refused = [world.streams.submit(batch), world.streams.submit(create("t"))]
     world.disk.release()
     assert [type(await future) for future in in_flight] == [Deleted, Created, Deleted]
     for future in refused:
@@ -248,28 +248,28 @@ async def test_noop_write_stores_nothing_if_stream_is_replaced_in_flight() -> No
 async def test_rejects_noop_writes_before_they_fill_the_disk() -> None:
     """A duplicate batch stores nothing, but each copy becomes a log entry with the full body."""
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     batch = Append("s", "text/plain", b"x" * MIB, False, None, Producer("p", 0, 0))
-    assert isinstance(await world.streams.append(batch), Appended)
+    assert isinstance(await world.streams.submit(batch), Appended)
     await set_free_space(world, RESERVE // 2 + MIB)
     with pytest.raises(StorageFull):
-        await world.streams.append(batch)
+        await world.streams.submit(batch)
     with pytest.raises(StorageFull):
-        await world.streams.create(replace(create("s"), body=b"x" * MIB))
-    assert isinstance(await world.streams.create(create("s")), Created), "a create without a body should fit"
+        await world.streams.submit(replace(create("s"), body=b"x" * MIB))
+    assert isinstance(await world.streams.submit(create("s")), Created), "a create without a body should fit"
     await set_free_space(world, RESERVE // 2 + 3 * MIB)
-    assert isinstance(await world.streams.append(batch), Appended)
+    assert isinstance(await world.streams.submit(batch), Appended)
 
 
 def test_accepts_appends_after_space_is_freed(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         world = await start_node()
-        await world.streams.create(create("s"))
+        await world.streams.submit(create("s"))
         await set_free_space(world, RESERVE - 1)
         with pytest.raises(StorageFull):
-            await world.streams.append(append("s"))
+            await world.streams.submit(append("s"))
         await set_free_space(world, RESERVE * 5 // 4)
-        assert isinstance(await world.streams.append(append("s")), Appended)
+        assert isinstance(await world.streams.submit(append("s")), Appended)
         assert "free disk space recovered; accepting appends" in caplog.text
 
     with caplog.at_level(logging.INFO):
@@ -278,13 +278,13 @@ def test_accepts_appends_after_space_is_freed(caplog: pytest.LogCaptureFixture) 
 
 async def test_inflight_bytes_count_twice() -> None:
     world = await start_node(limits=Limits(max_inflight_bytes=64 * MIB))
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     await set_free_space(world, RESERVE + 5 * MIB)
     world.disk.hold = True
-    first = asyncio.ensure_future(world.streams.append(append("s", b"x" * MIB)))
+    first = asyncio.ensure_future(world.streams.submit(append("s", b"x" * MIB)))
     await settle()
     with pytest.raises(StorageFull):
-        await world.streams.append(append("s", b"x" * 2 * MIB))
+        await world.streams.submit(append("s", b"x" * 2 * MIB))
     world.disk.release()
     assert isinstance(await first, Appended)
 
@@ -294,12 +294,12 @@ async def test_measures_free_space_before_serving() -> None:
     kv.space = make_space(1)
     world = await start_node(kv)
     with pytest.raises(StorageFull):
-        await world.streams.create(create("s"))
+        await world.streams.submit(create("s"))
 
 
 async def test_full_disk_returns_507_with_remedy() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     await set_free_space(world, RESERVE - 1)
     for request in ("POST /v1/stream/s", "PUT /v1/stream/new"):
         exchange = parse(f"{request}\nContent-Type: text/plain\n\nx")
@@ -322,8 +322,8 @@ async def test_failed_health_check_stops_node() -> None:
 
 async def test_write_stall_triggers_flush() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     world.kv.stalls, world.kv.flushable = 3, True
     before = world.disk.flushes
-    assert isinstance(await world.streams.append(append("s")), Appended)
+    assert isinstance(await world.streams.submit(append("s")), Appended)
     assert world.disk.flushes - before >= 3

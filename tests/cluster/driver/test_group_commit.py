@@ -14,7 +14,7 @@ SYNC_S = 0.004
 
 async def start_slow_disk_node() -> World:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     sync, loop = world.disk.sync, asyncio.get_running_loop()
     world.disk.sync = lambda done, **options: loop.call_later(SYNC_S, partial(sync, done, **options))
     return world
@@ -24,7 +24,7 @@ async def append_latency(world: World, after_s: float) -> float:
     """Append after a delay, and return the latency in multiples of ``SYNC_S``."""
     await asyncio.sleep(after_s)
     started_s = asyncio.get_running_loop().time()
-    await world.streams.append(append("s", b"x"))
+    await world.streams.submit(append("s", b"x"))
     return (asyncio.get_running_loop().time() - started_s) / SYNC_S
 
 

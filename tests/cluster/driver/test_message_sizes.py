@@ -6,10 +6,18 @@ import pytest
 
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.limits import MAX_APPEND_BYTES, MAX_COMMAND_BYTES, MIB, Limits, PeerLimits
-from durable_streams_cluster.replica.proposals import estimate_size
 from durable_streams_cluster.replica.read_barrier import MAX_PATHS_PER_REQUEST, ReadBarrier, ReadBarrierQueue
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
-from durable_streams_cluster.streams.commands import Append, Command, Compact, CompactedRecord, Create, Fork, Producer
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Command,
+    Compact,
+    CompactedRecord,
+    Create,
+    Fork,
+    Producer,
+    estimate_size,
+)
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_cluster.transport.broadcast import Broadcaster
@@ -29,7 +37,7 @@ async def test_rejects_oversized_command_and_keeps_serving() -> None:
         world.driver.group.propose(command, 1)
     assert raised.value.code == TOO_LARGE
     assert world.driver.admission.pending_writes == 0
-    assert isinstance(await world.streams.create(create("s")), Created)
+    assert isinstance(await world.streams.submit(create("s")), Created)
 
 
 @pytest.mark.parametrize(

@@ -31,9 +31,9 @@ async def test_single_node_reports_leadership_and_advancing_indexes() -> None:
     assert [before[f"raft_{name}{{}}"] for name in ("is_leader", "has_leader", "is_voter", "voters")] == [1] * 4
     assert (before["cluster_info{cluster=c-1,node=n1}"], before["storage_durable{}"]) == (1, 0)
     assert before["inflight_bytes{}"] == before["proposals_pending{}"] == before["raft_snapshots_sent_total{}"] == 0
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     await asyncio.sleep(90)
-    await world.streams.append(append("s"))
+    await world.streams.submit(append("s"))
     after = scrape(metrics)
     assert after["raft_applied_index{}"] == after["raft_committed_index{}"] == before["raft_applied_index{}"] + 2
     assert after["raft_log_oldest_entry_age_seconds{}"] >= 90
@@ -90,11 +90,11 @@ async def test_counts_streams_without_soft_deleted_ones() -> None:
     world = await start_node()
     metrics = register_collector(world)
     for path in ("a", "a", "b", f"{RESERVED_PREFIX}yjs/doc"):
-        await world.streams.create(create(path))
-    await world.streams.create(create("fork", fork=Fork("a", None, 0)))
+        await world.streams.submit(create(path))
+    await world.streams.submit(create("fork", fork=Fork("a", None, 0)))
     counts = [scrape(metrics)["streams{kind=user}"]]
     for path in ("a", "a", "fork"):
-        await world.streams.delete(Delete(path))
+        await world.streams.submit(Delete(path))
         counts.append(scrape(metrics)["streams{kind=user}"])
     assert counts == [3, 2, 2, 1]
     assert scrape(metrics)["streams{kind=internal}"] == 1

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.loop("virtual")
 @pytest.mark.parametrize("after", [0, 1], ids=["stall on append", "stall on apply"])
 async def test_notified_reader_sees_data_after_write_stall(after: int) -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     write = world.kv.write
     write_count = 0
 
@@ -37,7 +37,7 @@ async def test_notified_reader_sees_data_after_write_stall(after: int) -> None:
 
     reader = asyncio.ensure_future(follow())
     await asyncio.sleep(0)
-    await world.streams.append(append("s", b"x"))
+    await world.streams.submit(append("s", b"x"))
     await reader
     assert write_count > after
     assert bodies == [b"x"]

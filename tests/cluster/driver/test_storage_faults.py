@@ -63,7 +63,7 @@ async def test_read_error_stops_node_without_leaking_details(operation: str) -> 
 async def test_write_to_unreadable_store_gets_no_response() -> None:
     world = await start_node(UnreadableKv())
     world.kv.broken = True
-    appended = asyncio.ensure_future(world.streams.append(append("s")))
+    appended = asyncio.ensure_future(world.streams.submit(append("s")))
     await settle()
     assert len(world.fatal) == 1
     assert not appended.done(), "the write may be in the log, so it must not be reported as failed"
@@ -72,9 +72,9 @@ async def test_write_to_unreadable_store_gets_no_response() -> None:
 
 async def test_long_stall_warns_once_and_times_out_writes(caplog: pytest.LogCaptureFixture) -> None:
     world = await start_node(limits=Limits(proposal_timeout_s=2.0, drain_timeout_s=3.0))
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     world.disk.hold = True
-    appended = asyncio.ensure_future(world.streams.append(append("s")))
+    appended = asyncio.ensure_future(world.streams.submit(append("s")))
     await settle()
     world.kv.stalls = 1_000_000
     world.disk.release()
@@ -91,14 +91,14 @@ async def test_long_stall_warns_once_and_times_out_writes(caplog: pytest.LogCapt
 
 async def test_watch_wakes_for_stream_recreated_during_read() -> None:
     world = await start_node()
-    await world.streams.create(create("s", ttl_s=1))
+    await world.streams.submit(create("s", ttl_s=1))
     await asyncio.sleep(5)
     with world.streams.watch("s") as watch:
         reading = asyncio.ensure_future(world.streams.read("s", OffsetSentinel.NOW))
-        await world.streams.create(create("s"))
+        await world.streams.submit(create("s"))
         page = await reading
         await watch.wait(0)
-        await world.streams.append(append("s", b"new"))
+        await world.streams.submit(append("s", b"new"))
         assert await watch.wait(10), "an append after the read should wake the watch"
         assert isinstance(page, Page)
 
@@ -106,7 +106,7 @@ async def test_watch_wakes_for_stream_recreated_during_read() -> None:
 async def test_ttl_expires_despite_repeated_crashes() -> None:
     kv = StallingKv()
     world = await start_node(kv)
-    await world.streams.create(create("s", ttl_s=60))
+    await world.streams.submit(create("s", ttl_s=60))
     for _ in range(9):
         task = asyncio.ensure_future(background_tasks(world).run())
         await asyncio.sleep(driver_module.RECORD_TIME_INTERVAL_S + 2)
@@ -127,11 +127,11 @@ def test_time_is_recorded_only_while_a_ttl_exists() -> None:
 
     async def main() -> None:
         world = await start_node()
-        await world.streams.create(create("s"))
+        await world.streams.submit(create("s"))
         assert await entries(world) == 0
-        await world.streams.create(create("t", ttl_s=1_000))
+        await world.streams.submit(create("t", ttl_s=1_000))
         assert await entries(world) == 1
-        await world.streams.delete(Delete("t"))
+        await world.streams.submit(Delete("t"))
         assert await entries(world) == 0
 
     simulate(main)
@@ -140,7 +140,7 @@ def test_time_is_recorded_only_while_a_ttl_exists() -> None:
 async def test_drain_records_cluster_time() -> None:
     kv = StallingKv()
     world = await start_node(kv)
-    await world.streams.create(create("s", ttl_s=60))
+    await world.streams.submit(create("s", ttl_s=60))
     await asyncio.sleep(59)
     await world.driver.drain()
     world.driver.close()
@@ -154,12 +154,12 @@ async def test_drain_records_cluster_time() -> None:
 @pytest.mark.parametrize("stage", ["append", "apply"])
 async def test_stall_ending_in_failure_acknowledges_and_exposes_nothing(stage: str) -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     world.disk.hold = stage == "apply"
     if stage == "append":
         world.kv.stalls = 3
-    appended = asyncio.ensure_future(world.streams.append(append("s")))
-    closed = asyncio.ensure_future(world.streams.append(Append("s", None, b"", True, None, None)))
+    appended = asyncio.ensure_future(world.streams.submit(append("s")))
+    closed = asyncio.ensure_future(world.streams.submit(Append("s", None, b"", True, None, None)))
     with world.streams.watch("s") as watch:
         await settle()
         if stage == "apply":
@@ -182,9 +182,9 @@ async def test_stall_ending_in_failure_acknowledges_and_exposes_nothing(stage: s
 def test_close_during_stall_stops_retries(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         world = await start_node(limits=Limits(drain_timeout_s=1.0))
-        await world.streams.create(create("s"))
+        await world.streams.submit(create("s"))
         world.kv.stalls = 1_000_000
-        appended = asyncio.ensure_future(world.streams.append(append("s")))
+        appended = asyncio.ensure_future(world.streams.submit(append("s")))
         await settle()
         await world.driver.drain()
         world.driver.close()
@@ -201,12 +201,12 @@ def test_close_during_stall_stops_retries(caplog: pytest.LogCaptureFixture) -> N
 async def test_failed_read_preserves_earlier_ttl_renewal() -> None:
     world = await start_node()
     for path in ("s", "other"):
-        await world.streams.create(create(path, ttl_s=100 if path == "s" else None))
+        await world.streams.submit(create(path, ttl_s=100 if path == "s" else None))
     await asyncio.sleep(9)
     assert isinstance(await world.streams.read("s", OffsetSentinel.NOW), Page), "this read renews the TTL until 109 s"
     await asyncio.sleep(41)
     world.disk.hold = True
-    blocked = asyncio.ensure_future(world.streams.append(append("other")))
+    blocked = asyncio.ensure_future(world.streams.submit(append("other")))
     await settle()
     failing = asyncio.ensure_future(world.streams.read("s", OffsetSentinel.NOW))
     await asyncio.sleep(world.limits.proposal_timeout_s + 1)

@@ -22,14 +22,14 @@ STAGES = ["propose", "replicate", "sync", "apply"]
 async def start_traced_node() -> tuple[World, SpanRecorder]:
     recorder = SpanRecorder()
     world = await start_node(span_factory=recorder.span_factory)
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     return world, recorder
 
 
 async def test_append_span_has_four_child_spans() -> None:
     world, recorder = await start_traced_node()
     with recorder.span_factory.use_parent(PARENT):
-        await world.streams.append(append("s"))
+        await world.streams.submit(append("s"))
     span = recorder.one("append")
     assert span.parent is not None
     assert (span.parent.trace_id, span.parent.span_id) == (7, 9)
@@ -45,9 +45,9 @@ async def test_child_spans_end_with_their_stage() -> None:
     world, recorder = await start_traced_node()
     world.disk.hold = True
     with recorder.span_factory.use_parent(PARENT):
-        first = world.streams.append(append("s"))
+        first = world.streams.submit(append("s"))
         await settle()
-        second = world.streams.append(append("s"))  # Waits for the step after the fsync.
+        second = world.streams.submit(append("s"))  # Waits for the step after the fsync.
         await settle()
     assert recorder.names == ["propose"]
     world.disk.release()
@@ -58,13 +58,13 @@ async def test_child_spans_end_with_their_stage() -> None:
 
 async def test_skips_unsampled_writes_and_records_failures() -> None:
     world, recorder = await start_traced_node()
-    await world.streams.append(append("s"))
+    await world.streams.submit(append("s"))
     with recorder.span_factory.use_parent(UNSAMPLED_PARENT):
-        await world.streams.append(append("s"))
+        await world.streams.submit(append("s"))
     assert recorder.names == []
     world.disk.hold = True
     with recorder.span_factory.use_parent(PARENT):
-        waiting = world.streams.append(append("s"))
+        waiting = world.streams.submit(append("s"))
     results: list[Any] = []
     waiting.add_done_callback(results.append)
     await settle()
@@ -82,7 +82,7 @@ async def test_releases_completed_writes_while_others_are_unsent(monkeypatch: py
     monkeypatch.setattr(Replica, "has_unsent_writes", True)
     with recorder.span_factory.use_parent(PARENT):
         for _ in range(3):
-            await world.streams.append(append("s"))
+            await world.streams.submit(append("s"))
     tracer = world.driver.group._tracer
     assert tracer is not None
     tracer.after_step()

@@ -109,7 +109,7 @@ async def test_wrong_shard_answers_503_instead_of_404() -> None:
     async with running_shards(2) as deployment:
         node, path = deployment.shards[0], deployment.path_on(1)
         with pytest.raises(WrongShard):
-            await node.local.append(append(path))
+            await node.local.submit(append(path))
         app = http_app(node.local, node.world.limits, node.world.clock, node.world.metrics)
         for method in ("GET", "HEAD", "PUT", "DELETE"):
             exchange = asgi.parse(f"{method} /v1/stream/{path}\n\n")
@@ -217,10 +217,10 @@ async def test_proxy_response_of_dead_recorder_ends_with_error() -> None:
 async def test_writer_lease_expires_when_its_writer_is_cut_off() -> None:
     async with running_shards(3) as deployment:
         writer, path = deployment.shards[0].router, deployment.path_on(1)
-        await writer.create(replace(create(path), lease=LeaseTerms(3000, b"end")))
+        await writer.submit(replace(create(path), lease=LeaseTerms(3000, b"end")))
         for _ in range(10):
             await asyncio.sleep(1)
-            assert await writer.renew_lease(RenewLease(path)) == LeaseRenewed(3000)
+            assert await writer.submit(RenewLease(path)) == LeaseRenewed(3000)
         deployment.cut(0)
         await asyncio.sleep(10)
         page = await deployment.shards[2].router.read(path, OffsetSentinel.START)
@@ -228,4 +228,4 @@ async def test_writer_lease_expires_when_its_writer_is_cut_off() -> None:
         assert (page.content, page.closed) == (b"end", True)
         deployment.heal(0)
         await asyncio.sleep(30)
-        assert isinstance(await writer.renew_lease(RenewLease(path)), LeaseExpired)
+        assert isinstance(await writer.submit(RenewLease(path)), LeaseExpired)

@@ -33,19 +33,19 @@ async def running_gateway(limits: Limits | None = None) -> AsyncIterator[Gateway
 
 
 async def create(gateway: GatewayFixture, path: str = "s", ttl_s: int | None = None) -> None:
-    await gateway.world.streams.create(Create(path, "text/plain", ttl_s, None, False, b"", None))
+    await gateway.world.streams.submit(Create(path, "text/plain", ttl_s, None, False, b"", None))
 
 
 async def append(gateway: GatewayFixture, body: bytes, path: str = "s") -> None:
-    await gateway.world.streams.append(Append(path, "text/plain", body, False, None, None))
+    await gateway.world.streams.submit(Append(path, "text/plain", body, False, None, None))
 
 
 async def close(gateway: GatewayFixture, body: bytes = b"") -> None:
-    await gateway.world.streams.append(Append("s", "text/plain" if body else None, body, True, None, None))
+    await gateway.world.streams.submit(Append("s", "text/plain" if body else None, body, True, None, None))
 
 
 async def delete(gateway: GatewayFixture) -> None:
-    await gateway.world.streams.delete(Delete("s"))
+    await gateway.world.streams.submit(Delete("s"))
 
 
 async def start_readers(gateway: GatewayFixture, count: int = 1, path: str = "s") -> list[LiveReader]:

@@ -49,7 +49,7 @@ async def assert_untouched(gateway: GatewayFixture, path: str = "s") -> None:
 
 async def test_delete_spares_recreated_stream() -> None:
     async with running_gateway() as gateway:
-        future = await withhold_reply(gateway, gateway.streams.delete(Delete("s")))
+        future = await withhold_reply(gateway, gateway.streams.submit(Delete("s")))
         await create(gateway)
         await lose_reply(gateway, future)
         await assert_untouched(gateway)
@@ -63,8 +63,8 @@ async def test_delete_spares_recreated_stream() -> None:
 async def test_append_spares_recreated_stream(commands: list[Append]) -> None:
     async with running_gateway() as gateway:
         for command in commands[:-1]:
-            await gateway.streams.append(command)
-        future = await withhold_reply(gateway, gateway.streams.append(commands[-1]))
+            await gateway.streams.submit(command)
+        future = await withhold_reply(gateway, gateway.streams.submit(commands[-1]))
         await delete(gateway)
         await create(gateway)
         await lose_reply(gateway, future)
@@ -75,17 +75,17 @@ async def test_append_spares_recreated_stream(commands: list[Append]) -> None:
 @pytest.mark.parametrize("is_deleted", [False, True])
 async def test_create_neither_reports_existing_nor_revives_stream(fork: Fork | None, is_deleted: bool) -> None:
     async with running_gateway() as gateway:
-        future = await withhold_reply(gateway, gateway.streams.create(Create("t", TEXT, None, None, False, b"", fork)))
+        future = await withhold_reply(gateway, gateway.streams.submit(Create("t", TEXT, None, None, False, b"", fork)))
         if is_deleted:
-            await gateway.world.streams.delete(Delete("t"))
+            await gateway.world.streams.submit(Delete("t"))
         await lose_reply(gateway, future)
         assert isinstance(await gateway.world.streams.head("t"), NotFound) == is_deleted
 
 
 async def test_metadata_replacement_does_not_overwrite_later_one() -> None:
     async with running_gateway() as gateway:
-        future = await withhold_reply(gateway, gateway.streams.replace_metadata(ReplaceMetadata("s", '{"n":1}')))
-        await gateway.world.streams.replace_metadata(ReplaceMetadata("s", '{"n":2}'))
+        future = await withhold_reply(gateway, gateway.streams.submit(ReplaceMetadata("s", '{"n":1}')))
+        await gateway.world.streams.submit(ReplaceMetadata("s", '{"n":2}'))
         await lose_reply(gateway, future)
         info = await gateway.world.streams.head("s")
         assert isinstance(info, StreamInfo)
@@ -94,17 +94,17 @@ async def test_metadata_replacement_does_not_overwrite_later_one() -> None:
 
 async def test_stored_batch_is_not_reported_as_rejected_by_closed_stream() -> None:
     async with running_gateway() as gateway:
-        await gateway.streams.append(batch(0))
-        future = await withhold_reply(gateway, gateway.streams.append(batch(1)))
+        await gateway.streams.submit(batch(0))
+        future = await withhold_reply(gateway, gateway.streams.submit(batch(1)))
         await close(gateway)
         await lose_reply(gateway, future)
 
 
 async def test_pipelined_batches_reach_stream_that_another_client_created() -> None:
     async with running_gateway() as gateway:
-        await gateway.streams.delete(Delete("s"))
+        await gateway.streams.submit(Delete("s"))
         await create(gateway)
-        futures = [gateway.streams.append(batch(seq)) for seq in range(3)]
+        futures = [gateway.streams.submit(batch(seq)) for seq in range(3)]
         assert [type(await future) for future in futures] == [Appended] * 3
 
 
@@ -112,10 +112,10 @@ async def test_yjs_update_spares_recreated_document() -> None:
     async with running_gateway() as gateway:
         document, node = Document("service", "doc"), gateway.world
         create_document = Create(document.log_path, BINARY, None, None, False, b"", None)
-        await gateway.streams.create(create_document)
+        await gateway.streams.submit(create_document)
         writer = UpdateWriter(gateway.streams, InlineMerger(), node.limits, node.clock)  # type: ignore[arg-type]
         future = await withhold_reply(gateway, writer.append(document, {}, b"\x02\x00\x00"))
-        await node.streams.delete(Delete(document.log_path))
-        await node.streams.create(create_document)
+        await node.streams.submit(Delete(document.log_path))
+        await node.streams.submit(create_document)
         await lose_reply(gateway, future)
         await assert_untouched(gateway, document.log_path)

@@ -46,7 +46,7 @@ class Race:
         await self.verify()
 
     async def create(self) -> None:
-        if isinstance(await self.local.create(Create("s", "text/plain", None, None, False, b"", None)), Created):
+        if isinstance(await self.local.submit(Create("s", "text/plain", None, None, False, b"", None)), Created):
             page = await self.local.read("s", OffsetSentinel.START)
             assert isinstance(page, Page)
             self.stream_id = page.stream_id
@@ -55,17 +55,17 @@ class Race:
     async def append(self) -> None:
         self.counter += 1
         body = b"%d." % self.counter
-        outcome = await self.local.append(Append("s", "text/plain", body, False, None, None))
+        outcome = await self.local.submit(Append("s", "text/plain", body, False, None, None))
         if isinstance(outcome, Appended):
             self.written[self.stream_id] += body
         else:
             assert isinstance(outcome, NotFound | StreamClosed)
 
     async def delete(self) -> None:
-        await self.local.delete(Delete("s"))
+        await self.local.submit(Delete("s"))
 
     async def close(self) -> None:
-        await self.local.append(Append("s", None, b"", True, None, None))
+        await self.local.submit(Append("s", None, b"", True, None, None))
 
     async def add_reader(self) -> None:
         self.readers.append(LiveReader(self.gateway.streams))

@@ -31,8 +31,8 @@ async def test_write_timeout_allows_for_bytes_in_flight() -> None:
     async with running_gateway() as gateway:
         loop, elapsed_s = asyncio.get_running_loop(), []
         started_s = loop.time()
-        with patch.object(gateway.world.streams, "append", side_effect=lambda _: WriteFuture()):
-            for future in [gateway.streams.append(append("s", bytes(size))) for size in (1, 4 * MIB, 1)]:
+        with patch.object(gateway.world.streams, "submit", side_effect=lambda _: WriteFuture()):
+            for future in [gateway.streams.submit(append("s", bytes(size))) for size in (1, 4 * MIB, 1)]:
                 with pytest.raises(OutcomeUnknown):
                     await future
                 elapsed_s.append(loop.time() - started_s)
@@ -62,7 +62,7 @@ async def test_coalesces_concurrent_identical_reads() -> None:
 async def test_coalesces_only_reads_with_equal_start_and_limit() -> None:
     async with running_gateway() as gateway:
         for body in (b"a", b"b", b"c"):
-            await gateway.world.streams.append(append("s", body))
+            await gateway.world.streams.submit(append("s", body))
         reads = [(Tail(1), None), (Tail(2), None), (Tail(2), 1), (Since(-(2**63)), None)]
         pages: Any = await asyncio.gather(*(gateway.streams.read("s", at, limit=limit) for at, limit in reads * 5))
         assert [page.content for page in pages] == [b"c", b"bc", b"b", b"abc"] * 5
@@ -75,11 +75,11 @@ async def test_read_never_joins_request_already_in_flight() -> None:
         gateway.node.method_delays["reply to Read"] = 1
         before = start_read(gateway)
         await settle()
-        await gateway.world.streams.append(append("s", b"one"))
+        await gateway.world.streams.submit(append("s", b"one"))
         later = [start_read(gateway), start_read(gateway)]
         assert (await before).bodies == []
         await settle()
-        await gateway.world.streams.append(append("s", b"two"))
+        await gateway.world.streams.submit(append("s", b"two"))
         last = [start_read(gateway), start_read(gateway)]
         assert [(await task).bodies for task in later] == [[b"one"]] * 2
         assert [(await task).bodies for task in last] == [[b"one", b"two"]] * 2
@@ -98,7 +98,7 @@ async def test_read_started_as_response_arrives_is_not_stale() -> None:
             await asyncio.sleep(0.999999999)
             for _ in range(iterations):
                 await asyncio.sleep(0.0000000001)
-            await gateway.world.streams.append(append("s", b"%x" % iterations))
+            await gateway.world.streams.submit(append("s", b"%x" % iterations))
             written = await content(gateway.world, "s")
             last = start_read(gateway)
             assert b"".join((await last).bodies) == written
@@ -141,12 +141,12 @@ async def test_shared_read_failure_affects_only_current_waiters() -> None:
 
 async def test_reader_ahead_of_tailer_gets_remaining_data() -> None:
     async with running_gateway() as gateway:
-        await gateway.world.streams.append(append("s", b"a" * MIB))
+        await gateway.world.streams.submit(append("s", b"a" * MIB))
         early = LiveReader(gateway.streams)
         await settle()
         gateway.node.method_delays["Follow"] = 5
         gateway.node.abort_calls()
-        await gateway.world.streams.append(append("s", b"b" * MIB))
+        await gateway.world.streams.submit(append("s", b"b" * MIB))
         late = LiveReader(gateway.streams)
         await asyncio.sleep(1)
         assert [(page.bodies[0][:1], page.up_to_date) for page in late.pages] == [(b"a", False), (b"b", True)]
@@ -160,10 +160,10 @@ async def test_reader_ahead_of_tailer_gets_remaining_data() -> None:
 
 async def test_only_non_linearizable_reads_use_tail_cache() -> None:
     async with running_gateway() as gateway:
-        await gateway.world.streams.append(append("s", b"zero"))
+        await gateway.world.streams.submit(append("s", b"zero"))
         reader = LiveReader(gateway.streams)
         await settle()
-        await gateway.world.streams.append(append("s", b"one"))
+        await gateway.world.streams.submit(append("s", b"one"))
         await settle()
         reads = gateway.node.call_counts["Read"]
         zero, one = (reader.pages[number].next for number in (0, -1))
@@ -187,15 +187,15 @@ async def test_writes_keep_submission_order() -> None:
         streams = gateway.streams
         for round_ in range(3):
             futures = [
-                streams.create(Create("t", TEXT, None, None, False, b"first", None)),
-                streams.append(append("t", b"second")),
-                streams.append(Append("t", None, b"", True, None, None)),
-                streams.append(append("t", b"never")),
-                streams.delete(Delete("t")),
-                streams.append(append("t", b"gone")),
-                streams.create(Create("t", TEXT, None, None, False, b"again", None)),
-                streams.append(append("t", b"!")),
-                streams.delete(Delete("t")),
+                streams.submit(Create("t", TEXT, None, None, False, b"first", None)),
+                streams.submit(append("t", b"second")),
+                streams.submit(Append("t", None, b"", True, None, None)),
+                streams.submit(append("t", b"never")),
+                streams.submit(Delete("t")),
+                streams.submit(append("t", b"gone")),
+                streams.submit(Create("t", TEXT, None, None, False, b"again", None)),
+                streams.submit(append("t", b"!")),
+                streams.submit(Delete("t")),
             ]
             kinds = [type(await future) for future in futures]
             expected = [Created, Appended, Appended, StreamClosed, Deleted, NotFound, Created, Appended, Deleted]
@@ -207,20 +207,20 @@ async def test_rejects_writes_over_inflight_limits() -> None:
     limits = replace(Limits(), max_append_bytes=1000, max_inflight_bytes=8000, max_pending_proposals=4)
     async with running_gateway(limits) as gateway:
         streams = gateway.client
-        futures = [streams.append(append("s", body)) for body in (b"x" * 1000, b"x" * 900, b"y")]
+        futures = [streams.submit(append("s", body)) for body in (b"x" * 1000, b"x" * 900, b"y")]
         assert streams.pending_writes == 3
         with pytest.raises(Overloaded, match="nothing was stored"):
-            streams.append(append("s", b"z" * (8001 - streams.inflight_bytes - WRITE_OVERHEAD_BYTES)))
-        futures.append(streams.delete(Delete("nothing")))
+            streams.submit(append("s", b"z" * (8001 - streams.inflight_bytes - WRITE_OVERHEAD_BYTES)))
+        futures.append(streams.submit(Delete("nothing")))
         with pytest.raises(Overloaded):
-            streams.delete(Delete("nothing"))
+            streams.submit(Delete("nothing"))
         with pytest.raises(Overloaded):
-            streams.create(create("t"))
+            streams.submit(create("t"))
         assert [type(await future) for future in futures] == [Appended, Appended, Appended, NotFound]
         assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
-        large_write = streams.append(append("s", b"z" * 7900))
+        large_write = streams.submit(append("s", b"z" * 7900))
         with pytest.raises(Overloaded):
-            streams.append(append("s", b"z"))
+            streams.submit(append("s", b"z"))
         assert isinstance(await large_write, Appended)
 
 
@@ -229,10 +229,10 @@ async def test_unreachable_cluster_reports_nothing_stored() -> None:
         gateway.node.is_reachable = False
         gateway.node.abort_calls()
         await settle()
-        futures = [gateway.streams.append(append("s")), gateway.streams.create(create("t"))]
+        futures = [gateway.streams.submit(append("s")), gateway.streams.submit(create("t"))]
         for future in futures:
             with pytest.raises(Unavailable, match="nothing was stored"):
                 await future
         gateway.node.is_reachable = True
-        assert isinstance(await gateway.streams.append(append("s")), Appended)
+        assert isinstance(await gateway.streams.submit(append("s")), Appended)
         assert await content(gateway.world, "s") == b"x"

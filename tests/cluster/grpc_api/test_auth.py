@@ -52,7 +52,7 @@ CALLS: dict[str, tuple[Callable[[Any], Any], Any]] = {
 
 async def test_each_rpc_requires_its_scope() -> None:
     async with grpc_node(authenticator=make_authenticator()) as node:
-        await node.world.streams.create(create("a"))
+        await node.world.streams.submit(create("a"))
         for scope, (get_method, request) in CALLS.items():
             for metadata, code in (((), "UNAUTHENTICATED"), (token_metadata("append:other"), "PERMISSION_DENIED")):
                 with pytest.raises(AioRpcError) as raised:
@@ -68,12 +68,12 @@ async def test_each_live_read_of_a_call_requires_its_scope() -> None:
         Client(node.target, token=lambda: token) as client,
     ):
         for path in "ab":
-            await node.world.streams.create(create(path))
+            await node.world.streams.submit(create(path))
         allowed = client.session.transport.follow("a", START, 0)
         await anext(allowed)
         with pytest.raises(PermissionDeniedError, match="required scope: read:b"):
             await anext(client.session.transport.follow("b", START, 0))
-        await node.world.streams.append(append("a", b"x"))
+        await node.world.streams.submit(append("a", b"x"))
         assert (await anext(allowed)).data == b"x"
         token = tokens.mint(SIGNING_KEY, read="b")
         assert (await anext(client.session.transport.follow("b", START, 0))).up_to_date, "it must use the new token"
@@ -81,7 +81,7 @@ async def test_each_live_read_of_a_call_requires_its_scope() -> None:
 
 async def test_fork_requires_read_scope_on_source() -> None:
     async with grpc_node(authenticator=make_authenticator()) as node:
-        await node.world.streams.create(create("a"))
+        await node.world.streams.submit(create("a"))
         request = pb.CreateRequest(path="b", fork=pb.Fork(source="a"))
         with pytest.raises(AioRpcError, match="required scope: read:a"):
             await node.stub.Create(request, metadata=token_metadata("create:b"))
@@ -203,7 +203,7 @@ async def test_client_certificate_authenticates_without_token(tmp_path: Path) ->
     certificates = TlsReloader(office.files("node", verify_peers=True))
     worker = office.files("worker.test")
     async with grpc_node(authenticator=make_authenticator(), certificates=certificates) as node:
-        await node.world.streams.create(create("jobs/1"))
+        await node.world.streams.submit(create("jobs/1"))
         async with Client(node.target, tls=Tls(str(office.ca), worker.certificate, worker.key)) as client:
             await client.stream("jobs/1", content_type="text/plain").append(b"x")
             with pytest.raises(PermissionDeniedError):

@@ -42,7 +42,7 @@ class Call:
         await asyncio.sleep(0.01)
 
     async def append(self, path: str, body: bytes) -> None:
-        await self.world.streams.append(append(path, body))
+        await self.world.streams.submit(append(path, body))
         await settle()
 
     def responses(self, read_id: int) -> list[pb.FollowResponse]:
@@ -57,7 +57,7 @@ async def follow_call() -> AsyncIterator[Call]:
     """Run a script against a node with the streams ``s`` and ``t``, then check that the call releases everything."""
     world = await start_node()
     for path in "st":
-        await world.streams.create(create(path))
+        await world.streams.submit(create(path))
     call = Call(world)
     yield call
     call.task.cancel()
@@ -191,7 +191,7 @@ async def test_blocked_call_sends_nothing_new_after_policy_change() -> None:
 
 async def test_open_read_renews_ttl() -> None:
     async with follow_call() as call:
-        await call.world.streams.create(Create("ttl", "text/plain", 4, None, False, b"", None))
+        await call.world.streams.submit(Create("ttl", "text/plain", 4, None, False, b"", None))
         await call.send(start_request(path="ttl"))
         await asyncio.sleep(20)
         await call.append("ttl", b"x")

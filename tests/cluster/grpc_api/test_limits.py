@@ -33,7 +33,7 @@ OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
 async def secured(**overrides: Any) -> AsyncIterator[GrpcNode]:
     grpc_limits = replace(GrpcLimits(message_bytes=MIB), **overrides)
     async with grpc_node(authenticator=make_authenticator(), grpc_limits=grpc_limits) as node:
-        await node.world.streams.create(create("a"))
+        await node.world.streams.submit(create("a"))
         yield node
 
 
@@ -129,8 +129,8 @@ async def test_unread_anonymous_responses_have_their_own_limit() -> None:
         grpc_node(Limits(), make_authenticator()) as node,
         raw_grpc_connection(node.target) as client,
     ):
-        await node.world.streams.create(create("public/a"))
-        await node.world.streams.append(append("public/a", bytes(3 * MIB)))
+        await node.world.streams.submit(create("public/a"))
+        await node.world.streams.submit(append("public/a", bytes(3 * MIB)))
         request = pb.ReadRequest(path="public/a")
         client.send_message(client.open_call(READ), request.SerializeToString())
         await wait_until(lambda: node.handlers.budget.unsent_bytes > MIB)
@@ -145,7 +145,7 @@ async def test_flow_control_window_is_fixed_and_needs_no_pings() -> None:
         grpc_node(grpc_limits=GrpcLimits(keepalive_s=3600)) as node,
         raw_grpc_connection(node.target) as client,
     ):
-        await node.world.streams.create(create("a"))
+        await node.world.streams.submit(create("a"))
         for _ in range(3):  # A ping for the first request would arrive before the last response.
             call = client.open_call(HEAD)
             client.send_message(call, pb.HeadRequest(path="a").SerializeToString())

@@ -20,7 +20,6 @@ from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
 from durable_streams_cluster.gateway.topology import TopologyWatcher
 from durable_streams_cluster.routing import link_writes
 from durable_streams_cluster.routing.client_link import ClientLink
-from durable_streams_cluster.routing.messages import WriteCommand
 from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_cluster.streams.commands import (
     AppendQuota,
@@ -32,6 +31,7 @@ from durable_streams_cluster.streams.commands import (
     RenewLease,
     ReplaceMetadata,
     ResolvedFork,
+    WriteCommand,
 )
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended
@@ -64,7 +64,7 @@ async def client_for(node: GrpcNode, token: Token | None = None) -> AsyncIterato
     async with dialer_for(node, token) as dialer:
         client = ShardClient(0, lambda: [node.target], partial(dialer, 0), Limits(), Metrics())
         try:
-            await client.create(create("s"))
+            await client.submit(create("s"))
             yield client
         finally:
             await client.aclose()
@@ -73,13 +73,13 @@ async def client_for(node: GrpcNode, token: Token | None = None) -> AsyncIterato
 async def test_carries_small_and_large_messages_and_counts_appends() -> None:
     async with grpc_node() as node, client_for(node) as client:
         bodies = [b"x" * size for size in (1, 290 * KIB, 1, 40 * KIB)]
-        assert [type(await write) for write in [client.append(append("s", body)) for body in bodies]] == [Appended] * 4
+        assert [type(await write) for write in [client.submit(append("s", body)) for body in bodies]] == [Appended] * 4
         page = await client.read("s", OffsetSentinel.START)
         assert isinstance(page, Page)
         assert page.bodies == bodies
         assert (node.world.metrics.appends, node.world.metrics.append_bytes) == (4, sum(map(len, bodies)))
         with pytest.raises(BadRequest, match=f"larger than {LIMITS.max_append_bytes}"):
-            await client.append(append("s", bytes(LIMITS.max_append_bytes + 1)))
+            await client.submit(append("s", bytes(LIMITS.max_append_bytes + 1)))
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ async def test_replaces_the_link_of_an_expiring_token_without_failing_a_write() 
         sent = b""
         while sum(count for (method, _), count in node.world.metrics.grpc_calls.items() if method == "Link") < 2:
             bodies = [b"%d." % (len(sent) + number) for number in range(10)]
-            for write in [client.append(append("s", body)) for body in bodies]:
+            for write in [client.submit(append("s", body)) for body in bodies]:
                 assert isinstance(await write, Appended)
             sent += b"".join(bodies)
         assert await content(node.world, "s") == sent
@@ -180,5 +180,5 @@ async def test_rejects_requests_that_no_client_can_make() -> None:
                 await gateway.streams.read("s", start)
         with pytest.raises(BadRequest):
             await gateway.streams.list_streams("", "", 10**6)
-        assert isinstance(await gateway.streams.append(append("s")), Appended)
+        assert isinstance(await gateway.streams.submit(append("s")), Appended)
         assert gateway.node.call_counts["Link"] == 1

@@ -68,8 +68,8 @@ async def open_call(method: str) -> AsyncIterator[Call]:
     async with running_shards(2) as deployment:
         call = Call(deployment, method)
         for path in (call.healthy, call.remote):
-            await call.router.create(create(path))
-            await call.router.append(append(path, b"a"))
+            await call.router.submit(create(path))
+            await call.router.submit(append(path, b"a"))
         yield call
         assert not call.task.done()
         call.task.cancel()
@@ -128,7 +128,7 @@ async def test_reading_pauses_while_too_many_bytes_are_held(monkeypatch: pytest.
 @pytest.mark.parametrize("returns", [False, True])
 async def test_read_of_data_on_down_shard_does_not_delay_other_reads(returns: bool) -> None:
     async with open_call("follow") as call:
-        await call.router.create(replace(create(call.fork), fork=Fork(call.remote, None, 0)))
+        await call.router.submit(replace(create(call.fork), fork=Fork(call.remote, None, 0)))
         call.deployment.cut(1)
         call.batches.put_nowait(
             pb.FollowRequestBatch(requests=[start_request(1, call.fork), start_request(2, call.healthy)])

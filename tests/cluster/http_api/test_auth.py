@@ -68,8 +68,8 @@ def token(scope: str, **claims: object) -> str:
 
 async def start_authenticated_app(policy: str = POLICY) -> AuthenticatedApp:
     server = AuthenticatedApp(await start_node(), policy)
-    await server.world.streams.create(create("chats/1"))
-    await server.world.streams.append(append("chats/1"))
+    await server.world.streams.submit(create("chats/1"))
+    await server.world.streams.submit(append("chats/1"))
     return server
 
 
@@ -138,10 +138,10 @@ async def test_accepts_query_token_only_for_reads() -> None:
 
 async def test_anonymous_read_is_publicly_cacheable() -> None:
     server = await start_authenticated_app()
-    await server.world.streams.create(create("public/1"))
-    await server.world.streams.append(append("public/1"))
+    await server.world.streams.submit(create("public/1"))
+    await server.world.streams.submit(append("public/1"))
     tail = dict((await server.request("HEAD /v1/stream/public/1\n\n")).response_headers)[b"stream-next-offset"]
-    await server.world.streams.append(append("public/1"))
+    await server.world.streams.submit(append("public/1"))
     read = await server.request(f"GET /v1/stream/public/1?offset={tail.decode()}&live=long-poll\n\n")
     assert dict(read.response_headers)[b"cache-control"].startswith(b"public, ")
 

@@ -120,7 +120,7 @@ async def test_limit_bounds_the_page_that_ends_a_long_poll() -> None:
     world = await start_node_with_letters()
     await put(world, "empty")
     poll = await start_request(world, f"GET {stream_url('empty')}?tail=5&limit=2&live=long-poll")
-    await asyncio.gather(*(world.streams.append(append("empty", body)) for body in (b"x", b"y", b"z")))
+    await asyncio.gather(*(world.streams.submit(append("empty", body)) for body in (b"x", b"y", b"z")))
     await poll.finish()
     assert describe(poll) == ("xy", at(0), "at-start")
 
@@ -128,7 +128,7 @@ async def test_limit_bounds_the_page_that_ends_a_long_poll() -> None:
 async def test_sse_reports_its_start_once_and_limits_every_event() -> None:
     world = await start_node_with_letters()
     reader = await start_request(world, f"GET {stream_url('s')}?tail=3&limit=2&live=sse")
-    await asyncio.gather(*(world.streams.append(append("s", body)) for body in (b"x", b"y", b"z")))
+    await asyncio.gather(*(world.streams.submit(append("s", body)) for body in (b"x", b"y", b"z")))
     await settle()
     await close(world, "s")
     await reader.finish()

@@ -29,7 +29,7 @@ class FakeStreamService:
         self.pending: list[tuple[Append, WriteFuture]] = []
         self.error: Exception | None = None
 
-    def append(self, command: Append) -> WriteFuture:
+    def submit(self, command: Append) -> WriteFuture:
         if self.error is not None:
             raise self.error
         self.pending.append((command, WriteFuture()))

@@ -29,7 +29,7 @@ async def send(app: HttpApp | MountedApp, request: str) -> asgi.Exchange:
 @pytest.mark.parametrize("role", ["node", "gateway"])
 async def test_live_reads_count_as_requests_and_deliveries_but_have_no_request_latency(role: str) -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     gateway = GatewayFixture(world)
     app, metrics = (world.app, world.metrics) if role == "node" else (gateway.app, gateway.metrics)
     sse = await send(app, "GET /v1/stream/s?offset=now&live=sse")
@@ -54,7 +54,7 @@ async def test_live_reads_count_as_requests_and_deliveries_but_have_no_request_l
 
 async def test_latency_includes_the_wait_for_the_store() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     before_s = world.metrics.commit_seconds.total
     world.kv.stalls = 10**6
     await send(world.app, APPEND)
@@ -79,7 +79,7 @@ async def test_mount_counts_cors_rejection() -> None:
 @pytest.mark.loop("uvloop", timeout_s=10)
 async def test_listener_counts_cors_rejection_and_times_the_fast_path() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     async with serving(world.app, Limits(), ORIGINS, metrics=world.metrics) as server:
         client = await server.connect()
         for origin, status in ((b"https://other.test", 403), (b"https://mine.test", 204)):

@@ -201,8 +201,8 @@ async def test_stream_recreated_in_one_batch_is_not_pushed() -> None:
     world = await start_node()
     await put(world, "s", "")
     reader = await open_sse(world, "s")
-    deleted = world.streams.delete(Delete("s"))
-    created = world.streams.create(Create("s", "text/plain", None, None, False, b"another", None))
+    deleted = world.streams.submit(Delete("s"))
+    created = world.streams.submit(Create("s", "text/plain", None, None, False, b"another", None))
     await deleted
     await created
     await reader.finish()

@@ -40,7 +40,7 @@ async def authenticated_append(client: RawClient, size: int = 1) -> int:
 async def secured(**budget: Any) -> AsyncIterator[tuple[World, Any]]:
     node = await start_node(limits=LIMITS)
     for path in ("billing/a", "public/a"):
-        await node.streams.create(create(path))
+        await node.streams.submit(create(path))
     policy = parse(POLICY.replace("read:public/", "read+append:public/"))
     authenticator = Authenticator(policy, JwksCache(fail_fetch, node.clock), node.clock, Supervisor(Metrics()))
     node.app = http_app(node.streams, LIMITS, node.clock, node.metrics, authenticator=authenticator)
@@ -84,7 +84,7 @@ async def test_unfinished_anonymous_body_does_not_use_the_budget_of_authenticate
 
 async def test_unread_anonymous_responses_do_not_use_the_shared_response_budget() -> None:
     async with secured(buffered_bytes=MIB) as (world, node):
-        await node.streams.append(append("public/a", bytes(8 * MIB)))
+        await node.streams.submit(append("public/a", bytes(8 * MIB)))
         for _ in range(3):
             (await world.connect()).send(b"GET /v1/stream/public/a HTTP/1.1\r\nhost: a\r\n\r\n")
         await wait_until(lambda: world.server.rejected["evicted"] == 2)

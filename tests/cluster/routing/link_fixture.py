@@ -71,7 +71,7 @@ async def running_link(limits: Limits | None = None) -> AsyncIterator[LinkFixtur
     unhandled: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
     link = LinkFixture(await start_node(), limits or Limits())
-    await link.client.create(create("s"))
+    await link.client.submit(create("s"))
     await asyncio.sleep(1)
     yield link
     await link.client.aclose()

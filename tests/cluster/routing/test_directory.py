@@ -99,7 +99,7 @@ async def test_restarted_node_serves_and_routes_while_shard_0_is_down() -> None:
         deployment.cut(0)
         await deployment.restart(1)
         for shard in (1, 2):
-            assert isinstance(await deployment.shards[1].router.create(create(deployment.path_on(shard))), Created)
+            assert isinstance(await deployment.shards[1].router.submit(create(deployment.path_on(shard))), Created)
 
 
 @pytest.mark.parametrize("keeps_cache", [False, True])
@@ -113,14 +113,14 @@ async def test_empty_cluster_cannot_take_over_a_shard(keeps_cache: bool) -> None
         with pytest.raises(Unavailable):
             await node.router.head(path)
         with pytest.raises(Unavailable):
-            await node.router.create(create(path))
+            await node.router.submit(create(path))
 
 
 @pytest.mark.parametrize("shard", [0, 1])
 async def test_recovered_shard_replaces_its_predecessor_in_the_same_deployment(shard: int) -> None:
     async with running_shards(2) as deployment:
         previous, other, path = deployment.shards[shard], deployment.shards[1 - shard], deployment.path_on(shard)
-        await other.router.create(create(path))
+        await other.router.submit(create(path))
         node = await start_cluster(deployment, shard, await stop_and_recover(previous), previous.cache)
         assert node.world.fatal == []
         assert node.sharded.directory.deployment_id == "c0"
@@ -150,7 +150,7 @@ async def test_restored_shard_cannot_take_over_in_a_running_deployment() -> None
 async def test_restored_deployment_gets_a_new_id_and_forgets_the_old_addresses() -> None:
     async with running_shards(2) as deployment:
         path = deployment.path_on(1)
-        await deployment.shards[0].router.create(create(path))
+        await deployment.shards[0].router.submit(create(path))
         stores = [await stop_and_recover(node) for node in deployment.shards]
         first = await start_cluster(deployment, 0, stores[0], MemoryDirectoryCache())
         assert first.sharded.directory.deployment_id == "new0"
@@ -162,10 +162,10 @@ async def test_restored_deployment_gets_a_new_id_and_forgets_the_old_addresses()
 async def test_refused_cluster_does_not_route_to_the_deployment() -> None:
     async with running_shards(2) as deployment:
         kv, path = await stop_and_recover(deployment.shards[1]), deployment.path_on(0)
-        await deployment.shards[0].router.create(create(path))
+        await deployment.shards[0].router.submit(create(path))
         node = await start_cluster(deployment, 1, kv, MemoryDirectoryCache())
         with pytest.raises(Unavailable):
-            await node.router.delete(Delete(path))
+            await node.router.submit(Delete(path))
         assert isinstance(await deployment.shards[0].router.head(path), StreamInfo)
 
 
@@ -175,8 +175,8 @@ async def test_link_without_deployment_id_serves_only_the_directory() -> None:
         client = ShardClient(0, lambda: ["seed:1"], dial, deployment.limits, Metrics(), cache_bytes=0)
         assert (await anext(client.stream(WATCH, True))).deployment == "c0"
         for request in (
-            lambda: client.create(create(path)),
-            lambda: client.delete(Delete(DIRECTORY_STREAM)),
+            lambda: client.submit(create(path)),
+            lambda: client.submit(Delete(DIRECTORY_STREAM)),
             lambda: client.head(path),
             lambda: client.read(DIRECTORY_STREAM, OffsetSentinel.START),
             lambda: client.list_streams("", "", 1),

@@ -31,7 +31,7 @@ async def test_any_router_keeps_pipelined_writes_in_order_on_the_owning_shard() 
     async with running_shards(3) as deployment:
         for owner in range(3):
             path, router = deployment.path_on(owner), deployment.shards[1].router
-            writes = [router.create(create(path)), *(router.append(append(path, b"%d" % n)) for n in range(10))]
+            writes = [router.submit(create(path)), *(router.submit(append(path, b"%d" % n)) for n in range(10))]
             for write in writes:
                 await write
             for streams in (deployment.shards[owner].local, deployment.shards[2].router):
@@ -44,7 +44,7 @@ async def test_unreachable_shard_makes_only_its_own_streams_unavailable() -> Non
     async with running_shards(3) as deployment:
         router, paths = deployment.shards[0].router, [deployment.path_on(shard) for shard in range(3)]
         for path in paths:
-            await router.create(create(path))
+            await router.submit(create(path))
         deployment.cut(2)
         assert isinstance(await router.head(paths[1]), StreamInfo)
         with pytest.raises(Unavailable):
@@ -59,7 +59,7 @@ async def test_listing_has_full_pages_in_byte_order_even_if_one_shard_has_most_s
         router = deployment.shards[0].router
         paths = [f"{name}{n}" for name in ("a", "é", "\uffee", "😀") for n in range(5)]
         paths += [f"b/-/{n}" for n in range(50)]
-        for write in [router.create(create(path)) for path in paths]:
+        for write in [router.submit(create(path)) for path in paths]:
             await write
         pages = await list_pages(router, "", limit)
         assert [path for page in pages for path in page] == sorted(paths, key=str.encode)
@@ -70,7 +70,7 @@ async def test_http_listing_names_the_shard_of_each_stream() -> None:
     async with running_shards(2) as deployment:
         router, paths = deployment.shards[0].router, [deployment.path_on(shard) for shard in (0, 1)]
         for path in paths:
-            await router.create(create(path))
+            await router.submit(create(path))
         rows = json.loads(listing(await router.list_streams("", "", 10)).body)["streams"]
         assert {row["path"]: row["shard"] for row in rows} == {paths[0]: 0, paths[1]: 1}
 
@@ -79,7 +79,7 @@ async def test_listing_omits_nothing_if_pages_end_at_the_byte_limit() -> None:
     async with running_shards(2) as deployment:
         router, metadata = deployment.shards[0].router, json.dumps({"a": "x" * 4000})
         paths = [f"a/-/{n}" for n in range(260)] + [f"b{n}" for n in range(20)]
-        for write in [router.create(replace(create(path), user_metadata=metadata)) for path in paths]:
+        for write in [router.submit(replace(create(path), user_metadata=metadata)) for path in paths]:
             await write
         pages = await list_pages(router, "", 1000)
         assert len(pages) == 2
@@ -89,7 +89,7 @@ async def test_listing_omits_nothing_if_pages_end_at_the_byte_limit() -> None:
 async def test_listing_under_a_routing_key_needs_only_its_shard() -> None:
     async with running_shards(3) as deployment:
         router, parent = deployment.shards[0].router, deployment.path_on(1)
-        await router.create(create(f"{parent}/-/draft"))
+        await router.submit(create(f"{parent}/-/draft"))
         deployment.cut(2)
         assert await list_pages(router, f"{parent}/-/", 10) == [[f"{parent}/-/draft"]]
         with pytest.raises(Unavailable):  # This prefix also matches the segment "-x".

@@ -76,11 +76,11 @@ async def test_appends_share_one_frame_while_an_earlier_batch_is_unanswered() ->
     async with running_link() as link:
         channel = link.channels["a"]
         channel.delay_s = 0.02
-        writes = [link.client.append(append("s", b"0"))]
+        writes = [link.client.submit(append("s", b"0"))]
         await asyncio.sleep(0.001)
         sent_frames = channel.sent_frames
         for number in range(1, 10):
-            writes.append(link.client.append(append("s", b"%d" % number)))
+            writes.append(link.client.submit(append("s", b"%d" % number)))
             await asyncio.sleep(0.001)
         assert channel.sent_frames == sent_frames
         for write in writes:
@@ -92,9 +92,9 @@ async def test_appends_share_one_frame_while_an_earlier_batch_is_unanswered() ->
 async def test_deferred_append_is_sent_within_a_tick_if_no_result_arrives() -> None:
     async with running_link() as link:
         link.channels["a"].other.delay_s = 4 * TICK_S
-        first = link.client.append(append("s", b"0"))
+        first = link.client.submit(append("s", b"0"))
         await asyncio.sleep(0.001)
-        second = link.client.append(append("s", b"1"))
+        second = link.client.submit(append("s", b"1"))
         await asyncio.sleep(2 * TICK_S)
         assert await content(link.world, "s") == b"01"
         for write in (first, second):
@@ -105,27 +105,27 @@ async def test_results_equal_those_of_the_local_service() -> None:
     async with running_link() as link:
         client, local = link.client, link.world.streams
         for body in (b"one", bytes(100 * KIB), b"three"):
-            assert isinstance(await client.append(append("s", body)), Appended)
-        assert isinstance(await client.replace_metadata(ReplaceMetadata("s", "{}")), MetadataReplaced)
-        assert await client.renew_lease(RenewLease("s")) == LeaseNotHeld()
+            assert isinstance(await client.submit(append("s", body)), Appended)
+        assert isinstance(await client.submit(ReplaceMetadata("s", "{}")), MetadataReplaced)
+        assert await client.submit(RenewLease("s")) == LeaseNotHeld()
         starts: list[Any] = [START, OffsetSentinel.NOW, Offset(1, 3), Offset(1, 1), Tail(1), Since(0)]
         for at in starts:
             assert await client.read("s", at, limit=2) == await local.read("s", at, limit=2)
         assert await client.head("s") == await local.head("s")
         assert await client.list_streams("", "", 5) == await local.list_streams("", "", 5)
-        await client.create(create("t"))
+        await client.submit(create("t"))
         assert client.last_stream_id("t") == local.last_stream_id("t")
-        assert await client.delete(ConditionalDelete("s", 77)) == NotFound()
-        assert await client.delete(Delete("s")) == Deleted(soft=False)
+        assert await client.submit(ConditionalDelete("s", 77)) == NotFound()
+        assert await client.submit(Delete("s")) == Deleted(soft=False)
         assert await client.head("s") == await client.read("s", START) == NotFound()
 
 
 @pytest.mark.parametrize("error", [OverQuota("full", 60), BadRequest("body", "is wrong", "code"), Unavailable("no")])
 async def test_errors_keep_their_type_and_fields(error: Exception) -> None:
     async with running_link() as link:
-        link.world.streams.append = Mock(side_effect=error)  # type: ignore[method-assign]
+        link.world.streams.submit = Mock(side_effect=error)  # type: ignore[method-assign]
         with pytest.raises(type(error)) as raised:
-            await link.client.append(append("s"))
+            await link.client.submit(append("s"))
         assert (str(raised.value), vars(raised.value)) == (str(error), vars(error))
 
 
@@ -133,7 +133,7 @@ async def test_writes_of_one_iteration_share_a_frame_and_need_no_task() -> None:
     async with running_link() as link:
         channel, tasks = link.channels["a"], asyncio.all_tasks()
         frames = channel.sent_frames, channel.other.sent_frames
-        futures = [link.client.append(append("s")) for _ in range(100)]
+        futures = [link.client.submit(append("s")) for _ in range(100)]
         await settle()
         assert asyncio.all_tasks() == tasks
         assert {type(await future) for future in futures} == {Appended}
@@ -142,10 +142,10 @@ async def test_writes_of_one_iteration_share_a_frame_and_need_no_task() -> None:
 
 async def test_rejects_writes_over_the_limit_but_not_heartbeats() -> None:
     async with running_link(replace(Limits(), max_pending_proposals=4)) as link:
-        futures = [link.client.append(append("s")) for _ in range(4)]
+        futures = [link.client.submit(append("s")) for _ in range(4)]
         with pytest.raises(Overloaded, match="nothing was stored"):
-            link.client.append(append("s"))
-        assert await link.client.renew_lease(RenewLease("s")) == LeaseNotHeld()
+            link.client.submit(append("s"))
+        assert await link.client.submit(RenewLease("s")) == LeaseNotHeld()
         await asyncio.gather(*futures)
 
 
@@ -158,7 +158,7 @@ async def test_prefers_the_leader_and_rarely_retries_an_unreachable_one() -> Non
         link.unreachable.add("b")
         link.elect("b")
         await asyncio.sleep(120)
-        assert isinstance(await link.client.append(append("s")), Appended)
+        assert isinstance(await link.client.submit(append("s")), Appended)
         assert link.dialed.count("b") < 15
         link.unreachable.clear()
         await asyncio.sleep(31)
@@ -167,13 +167,13 @@ async def test_prefers_the_leader_and_rarely_retries_an_unreachable_one() -> Non
 
 async def test_leader_change_holds_back_only_the_streams_with_writes_in_flight() -> None:
     async with running_link() as link:
-        await link.client.create(create("t"))
+        await link.client.submit(create("t"))
         link.channels["a"].delay_s = 2
-        first = link.client.append(append("s", b"1"))
+        first = link.client.submit(append("s", b"1"))
         link.elect("b")
         await asyncio.sleep(0.5)
-        second = link.client.append(append("s", b"2"))
-        await link.client.append(append("t"))
+        second = link.client.submit(append("s", b"2"))
+        await link.client.submit(append("t"))
         assert await content(link.world, "s") == b""
         await asyncio.gather(first, second)
         assert await content(link.world, "s") == b"12"
@@ -188,7 +188,7 @@ async def test_drain_neither_fails_nor_reorders_writes(delay_s: float) -> None:
         link.channels["a"].delay_s = link.channels["a"].other.delay_s = delay_s
         futures = []
         for number in range(200):
-            futures.append(link.client.append(append("s", b"%d." % number)))
+            futures.append(link.client.submit(append("s", b"%d." % number)))
             if number == 20:
                 link.servers["a"].drain()
             await asyncio.sleep(0.01)
@@ -198,7 +198,7 @@ async def test_drain_neither_fails_nor_reorders_writes(delay_s: float) -> None:
 
 async def test_write_that_a_stopping_node_refuses_is_resent_before_later_ones() -> None:
     async with running_link() as link:
-        submit, refusals = link.world.streams.append, [b"2"]
+        submit, refusals = link.world.streams.submit, [b"2"]
 
         def refuse_once(command: Append) -> WriteFuture:
             if command.body in refusals:
@@ -206,32 +206,32 @@ async def test_write_that_a_stopping_node_refuses_is_resent_before_later_ones() 
                 raise ShuttingDown("this node is shutting down")
             return submit(command)
 
-        link.world.streams.append = refuse_once  # type: ignore[method-assign]
-        await asyncio.gather(*(link.client.append(append("s", body)) for body in (b"1", b"2", b"3")))
+        link.world.streams.submit = refuse_once  # type: ignore[method-assign]
+        await asyncio.gather(*(link.client.submit(append("s", body)) for body in (b"1", b"2", b"3")))
         assert await content(link.world, "s") == b"123"
 
 
 async def test_never_resends_a_write_with_unknown_outcome() -> None:
     async with running_link() as link:
         link.channels["a"].other.delay_s = 1
-        lost = link.client.append(append("s", b"1"))
+        lost = link.client.submit(append("s", b"1"))
         await asyncio.sleep(0.5)
         link.channels["a"].sever()
         with pytest.raises(OutcomeUnknown):
             await lost
-        await link.client.append(append("s", b"2"))
+        await link.client.submit(append("s", b"2"))
         assert await content(link.world, "s") == b"12"
 
 
 async def test_leaves_a_frozen_member_as_soon_as_another_one_leads() -> None:
     async with running_link() as link:
-        await link.client.create(create("t"))
+        await link.client.submit(create("t"))
         link.channels["a"].freeze()
         link.unreachable.add("a")
         link.elect("b")
-        started_s, stuck = now_s(), link.client.append(append("s"))
+        started_s, stuck = now_s(), link.client.submit(append("s"))
         assert isinstance(await link.client.head("s"), StreamInfo)
-        assert isinstance(await link.client.append(append("t")), Appended)
+        assert isinstance(await link.client.submit(append("t")), Appended)
         assert now_s() - started_s < 3
         with pytest.raises(OutcomeUnknown):
             await stuck
@@ -245,8 +245,8 @@ async def test_producer_retries_as_soon_as_a_frozen_leader_is_replaced() -> None
         link.elect("b")
         started_s, command = now_s(), structs.replace(append("s", b"1"), producer=Producer("p", 0, 0))
         with pytest.raises(OutcomeUnknown, match="elected a new leader"):
-            await link.client.append(command)
-        await link.client.append(command)
+            await link.client.submit(command)
+        await link.client.submit(command)
         assert now_s() - started_s < 3
         link.channels["a"].thaw()
         await asyncio.sleep(1)
@@ -260,7 +260,7 @@ async def test_stalled_member_does_not_submit_the_writes_that_arrived_meanwhile(
         server_link._writes._last_tick_s -= 2 * MAX_STALL_S
         if has_client_left:
             server_link.on_messages([Write(1, append("s", b"late"))])
-        for write in [link.client.append(append("s", body)) for body in (b"1", b"2")]:
+        for write in [link.client.submit(append("s", body)) for body in (b"1", b"2")]:
             assert isinstance(await write, Appended)
         assert await content(link.world, "s") == b"12"
         assert server_link._writes._is_draining
@@ -273,7 +273,7 @@ async def test_short_pause_of_the_leader_fails_nothing() -> None:
         link.unreachable.add("a")
         futures = []
         for body in (b"1", b"2", b"3"):
-            futures.append(link.client.append(append("s", body)))
+            futures.append(link.client.submit(append("s", body)))
             await asyncio.sleep(1.2)
         channel.thaw()
         await asyncio.gather(*futures)
@@ -289,12 +289,12 @@ async def test_requests_for_an_unavailable_shard_fail_after_the_queue_timeout(fa
         link.elect("")
         await asyncio.sleep(0.5)
         client, started_s = link.client, now_s()
-        requests = [client.append(append("s")), client.head("s"), client.read("s", START), client.read("s", START)]
+        requests = [client.submit(append("s")), client.head("s"), client.read("s", START), client.read("s", START)]
         requests.append(link.calls.call(1, ECHO, "", timeout_s=60))
         errors = await asyncio.gather(*requests, return_exceptions=True)
         assert all(isinstance(error, Unavailable) and "shard 1 is unavailable" in str(error) for error in errors)
         assert QUEUE_TIMEOUT_S - 1 < now_s() - started_s < QUEUE_TIMEOUT_S + 0.01
-        queued = client.append(append("s", b"later"))
+        queued = client.submit(append("s", b"later"))
         link.unreachable.clear()
         link.elect("c")
         await queued
@@ -310,21 +310,21 @@ async def test_live_reader_misses_nothing_across_failovers() -> None:
         reader = asyncio.create_task(follow(link.client, "s", received))
         for step in range(60):
             body = bytes([step]) * (100 * KIB if step % 7 == 0 else 3)
-            await link.world.streams.append(append("s", body))
+            await link.world.streams.submit(append("s", body))
             expected += body
             leader = link.leader_of["a"]
             if step % 10 == 5:
                 (link.channels[leader].sever if step % 20 == 5 else link.channels[leader].freeze)()
                 link.elect(MEMBERS[(MEMBERS.index(leader) + 1) % 3])
             await asyncio.sleep(0.3 * (step % 3))
-        await link.world.streams.append(Append("s", None, b"", True, None, None))
+        await link.world.streams.submit(Append("s", None, b"", True, None, None))
         await reader
         assert received == expected
 
 
 async def test_live_reader_renews_the_ttl_on_every_member() -> None:
     async with running_link() as link:
-        await link.client.create(create("t", ttl_s=4))
+        await link.client.submit(create("t", ttl_s=4))
         with link.client.watch("t"):
             for leader in MEMBERS:
                 link.elect(leader)
@@ -339,13 +339,13 @@ async def test_live_reader_renews_the_ttl_on_every_member() -> None:
 
 async def test_large_append_on_a_narrow_link_delays_only_its_own_stream() -> None:
     async with running_link() as link:
-        await link.client.create(create("t"))
+        await link.client.submit(create("t"))
         link.channels["a"].bytes_per_s = 256 * KIB
         started_s = now_s()
-        futures = [link.client.append(append("s", body)) for body in (bytes(16 * MIB), b"after")]
+        futures = [link.client.submit(append("s", body)) for body in (bytes(16 * MIB), b"after")]
         await asyncio.sleep(5)
-        assert await link.client.renew_lease(RenewLease("s")) == LeaseNotHeld()
-        assert isinstance(await link.client.append(append("t")), Appended)
+        assert await link.client.submit(RenewLease("s")) == LeaseNotHeld()
+        assert isinstance(await link.client.submit(append("t")), Appended)
         assert now_s() - started_s < 8
         outcomes: Any = await asyncio.gather(*futures)
         assert [outcome.next_offset.position for outcome in outcomes] == [16 * MIB, 16 * MIB + 5]
@@ -355,13 +355,13 @@ async def test_large_pages_on_a_narrow_link_are_bounded_and_delay_nothing_small(
     async with running_link() as link:
         paths, received = [f"large{number}" for number in range(10)], bytearray()
         for path in paths:
-            await link.world.streams.create(create(path))
-            await link.world.streams.append(append(path, bytes(MIB)))
+            await link.world.streams.submit(create(path))
+            await link.world.streams.submit(append(path, bytes(MIB)))
         reader = asyncio.create_task(follow(link.client, "s", received))
         link.channels["a"].other.bytes_per_s = 256 * KIB
         reads = asyncio.gather(*(link.client.read(path, START) for path in paths))
         for count in range(1, 6):
-            await link.client.append(append("s"))
+            await link.client.submit(append("s"))
             await asyncio.sleep(2)
             assert len(received) == count
             assert 0 < link.budget.unsent_bytes <= MAX_BACKLOG_BYTES + MIB + KIB
@@ -383,8 +383,8 @@ async def test_slow_repeated_read_does_not_delay_other_responses_after_the_backl
             yield bytes(count)
 
         for path in ("first", "stalled", "other"):
-            await link.world.streams.create(create(path))
-            await link.world.streams.append(append(path, bytes(MAX_BACKLOG_BYTES)))
+            await link.world.streams.submit(create(path))
+            await link.world.streams.submit(append(path, bytes(MAX_BACKLOG_BYTES)))
         link.world.streams.read = stall_repeated_read  # type: ignore[method-assign,assignment]
         link.handlers.serve_stream(CHUNKS, chunks)
         first, stalled = (asyncio.create_task(link.client.read(path, START)) for path in ("first", "stalled"))
@@ -407,7 +407,7 @@ async def test_burst_of_small_replies_does_not_close_the_link(kind: str, monkeyp
 
         link.handlers.serve(ECHO, pad)
         for number in range(20):
-            await link.world.streams.create(create(str(number).ljust(1000, "x")))
+            await link.world.streams.submit(create(str(number).ljust(1000, "x")))
         channel = link.channels["a"]
         channel.other.delay_s = 0.1
         requests = [
@@ -424,7 +424,7 @@ async def test_burst_of_small_replies_does_not_close_the_link(kind: str, monkeyp
 async def test_live_reads_at_their_limit_leave_capacity_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_requests, "MAX_REQUESTS", 1)
     async with running_link() as link:
-        await link.client.create(create("t"))
+        await link.client.submit(create("t"))
         with link.client.watch("s"), link.client.watch("t"):
             await asyncio.sleep(1)
             assert link.world.metrics.live_readers["follow"] == 1
@@ -438,7 +438,7 @@ async def test_storage_error_during_a_call_leaves_its_outcome_unknown() -> None:
     async with running_link() as link:
 
         async def store_and_fail(path: str) -> str:
-            await link.world.streams.append(append(path))
+            await link.world.streams.submit(append(path))
             raise StorageError("failed to read a block")
 
         link.handlers.serve(ECHO, store_and_fail)
@@ -526,4 +526,4 @@ async def test_invalid_frame_closes_only_its_link(frame: bytes) -> None:
         attacker.send(frame)
         await accepted.wait_closed()
         assert str(accepted.close_reason).startswith("protocol error")
-        assert isinstance(await link.client.append(append("s")), Appended)
+        assert isinstance(await link.client.submit(append("s")), Appended)

@@ -80,8 +80,8 @@ async def running_gateway(
 ) -> AsyncIterator[GatewayFixture]:
     """Run a gateway in front of a node that has a text stream ``s``."""
     world = await start_node()
-    await world.streams.create(create("s"))
-    await world.streams.append(append("s", b"one"))
+    await world.streams.submit(create("s"))
+    await world.streams.submit(append("s", b"one"))
     node = make_stub(world)
     node.is_reachable = reachable
     security = Security(auth_file, None, clock=SystemClock(), supervisor=Supervisor(Metrics()))

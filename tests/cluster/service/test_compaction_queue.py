@@ -22,8 +22,8 @@ async def test_large_stream_does_not_delay_small_one() -> None:
     queue = CompactionQueue("test", world.driver.group, compact)
     running = asyncio.ensure_future(queue.run())
     for path, size in (("large", MIB), ("small", 1)):
-        await world.streams.create(create(path))
-        await world.streams.append(append(path, bytes(size)))
+        await world.streams.submit(create(path))
+        await world.streams.submit(append(path, bytes(size)))
         queue.add(path)
         await settle()
     assert started == ["large", "small"]
@@ -46,7 +46,7 @@ async def test_failing_stream_backs_off_while_others_continue() -> None:
     queue = CompactionQueue("test", world.driver.group, compact)
     running = asyncio.ensure_future(queue.run())
     for path in ("bad", "good"):
-        await world.streams.create(create(path))
+        await world.streams.submit(create(path))
     for _ in range(8):
         queue.add("bad")
         queue.add("good")

@@ -33,11 +33,11 @@ pytestmark = pytest.mark.loop("virtual")
 async def test_reads_and_appends_renew_ttl_but_head_does_not() -> None:
     world = await start_node()
     for path in ("read", "append", "head"):
-        await world.streams.create(create(path, ttl_s=10))
+        await world.streams.submit(create(path, ttl_s=10))
     for _ in range(5):
         await asyncio.sleep(7)
         assert isinstance(await world.streams.read("read", OffsetSentinel.NOW), Page)
-        assert isinstance(await world.streams.append(append("append")), Appended)
+        assert isinstance(await world.streams.submit(append("append")), Appended)
         await world.streams.head("head")
     assert await stream_exists(world, "read")
     assert await stream_exists(world, "append")
@@ -46,17 +46,17 @@ async def test_reads_and_appends_renew_ttl_but_head_does_not() -> None:
 
 async def test_stream_expires_exactly_at_ttl() -> None:
     world = await start_node()
-    await world.streams.create(create("s", ttl_s=10))
+    await world.streams.submit(create("s", ttl_s=10))
     await asyncio.sleep(9.999)
     assert await stream_exists(world, "s")
     await asyncio.sleep(0.001)
     assert not await stream_exists(world, "s")
-    assert await world.streams.append(append("s")) == NotFound()
+    assert await world.streams.submit(append("s")) == NotFound()
 
 
 async def test_read_within_touch_interval_renews_ttl_without_replication() -> None:
     world = await start_node()
-    await world.streams.create(create("s", ttl_s=10))
+    await world.streams.submit(create("s", ttl_s=10))
     steps = world.metrics.replica_steps
     await asyncio.sleep(0.9)
     await world.streams.read("s", OffsetSentinel.NOW)
@@ -70,26 +70,26 @@ async def test_read_within_touch_interval_renews_ttl_without_replication() -> No
 @pytest.mark.parametrize("command", [create("s"), append("s"), Delete("s")], ids=["create", "append", "delete"])
 async def test_write_after_deadline_finds_stream_deleted(command: Create | Append | Delete) -> None:
     world = await start_node()
-    await world.streams.create(create("s", ttl_s=10))
-    await world.streams.append(append("s", b"old"))
+    await world.streams.submit(create("s", ttl_s=10))
+    await world.streams.submit(append("s", b"old"))
     await asyncio.sleep(10)
     if isinstance(command, Create):
-        outcome = await world.streams.create(command)
+        outcome = await world.streams.submit(command)
         assert isinstance(outcome, Created)
         assert not outcome.existed
         assert await content(world, "s") == b""
     elif isinstance(command, Append):
-        assert await world.streams.append(command) == NotFound()
+        assert await world.streams.submit(command) == NotFound()
     else:
-        assert await world.streams.delete(command) == NotFound()
+        assert await world.streams.submit(command) == NotFound()
 
 
 async def test_expired_source_is_soft_deleted_and_cannot_be_forked() -> None:
     world = await start_node()
-    await world.streams.create(create("s", ttl_s=10))
-    await world.streams.create(create("f", ttl_s=100, fork=Fork("s", None, 0)))
+    await world.streams.submit(create("s", ttl_s=10))
+    await world.streams.submit(create("f", ttl_s=100, fork=Fork("s", None, 0)))
     await asyncio.sleep(10)
-    outcome = await world.streams.create(create("g", fork=Fork("s", None, 0)))
+    outcome = await world.streams.submit(create("g", fork=Fork("s", None, 0)))
     assert type(outcome).__name__ == "ForkSourceDeleted"
     assert await world.streams.head("s") == SoftDeleted()
     assert await stream_exists(world, "f")
@@ -98,12 +98,12 @@ async def test_expired_source_is_soft_deleted_and_cannot_be_forked() -> None:
 async def test_background_task_expires_idle_streams() -> None:
     world = await start_node()
     for number in range(20):
-        await world.streams.create(create(f"s{number}", ttl_s=10))
+        await world.streams.submit(create(f"s{number}", ttl_s=10))
     wall_end = world.clock.wall_ms() + 10_000
-    await world.streams.create(create("wall", expires_at_ms=wall_end))
-    await world.streams.create(create("kept", ttl_s=1_000))
+    await world.streams.submit(create("wall", expires_at_ms=wall_end))
+    await world.streams.submit(create("kept", ttl_s=1_000))
     await asyncio.sleep(9)
-    await world.streams.append(append("s0"))
+    await world.streams.submit(append("s0"))
     await asyncio.sleep(1)
     await background_tasks(world).expire_streams()
     view = world.driver.replica.store.committed
@@ -122,12 +122,12 @@ async def test_streams_in_grace_period_do_not_block_expiry_of_others(
     kv = StallingKv()
     world = await start_node(kv)
     for path in ("a", "b"):
-        await world.streams.create(create(path, ttl_s=100))
+        await world.streams.submit(create(path, ttl_s=100))
     await asyncio.sleep(0.001)
-    await world.streams.create(create("later"))
+    await world.streams.submit(create("later"))
     restarted = await start_node(kv)
     await asyncio.sleep(50)
-    await restarted.streams.create(create("c", ttl_s=52))
+    await restarted.streams.submit(create("c", ttl_s=52))
     await asyncio.sleep(53)
     tasks = background_tasks(restarted)
     for _ in range(3):
@@ -140,7 +140,7 @@ async def test_streams_in_grace_period_do_not_block_expiry_of_others(
 async def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
     world = await start_node()
     for path in ("gone", "kept"):
-        await world.streams.create(create(path, ttl_s=100))
+        await world.streams.submit(create(path, ttl_s=100))
         await world.streams.read(path, OffsetSentinel.NOW)
     await world.driver.group.propose(Delete("gone"), 100)
     await background_tasks(world).expire_streams()
@@ -149,8 +149,8 @@ async def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
 
 async def test_wall_clock_jump_expires_nothing_until_trusted() -> None:
     world = await start_node()
-    await world.streams.create(create("ttl", ttl_s=10_000))
-    await world.streams.create(create("date", expires_at_ms=world.clock.wall_ms() + 3_600_000))
+    await world.streams.submit(create("ttl", ttl_s=10_000))
+    await world.streams.submit(create("date", expires_at_ms=world.clock.wall_ms() + 3_600_000))
     world.clock.wall_offset_ms = -7_200_000
     await background_tasks(world).expire_streams()
     assert await stream_exists(world, "ttl")
@@ -168,11 +168,11 @@ async def test_wall_clock_jump_expires_nothing_until_trusted() -> None:
 
 async def test_expires_at_is_enforced_under_continuous_appends() -> None:
     world = await start_node()
-    await world.streams.create(create("s", expires_at_ms=world.clock.wall_ms() + 1_000))
+    await world.streams.submit(create("s", expires_at_ms=world.clock.wall_ms() + 1_000))
     outcomes = []
     for _ in range(40):
         world.disk.hold = True
-        waiting = [asyncio.ensure_future(world.streams.append(append("s"))) for _ in range(3)]
+        waiting = [asyncio.ensure_future(world.streams.submit(append("s"))) for _ in range(3)]
         await asyncio.sleep(0.05)
         world.disk.release()
         outcomes += await asyncio.gather(*waiting)
@@ -183,10 +183,10 @@ async def test_expires_at_is_enforced_under_continuous_appends() -> None:
 async def test_new_leader_delays_expiry_and_extends_ttl_by_a_tenth() -> None:
     kv = StallingKv()
     world = await start_node(kv)
-    await world.streams.create(create("s", ttl_s=100))
-    await world.streams.create(create("short", ttl_s=1))
+    await world.streams.submit(create("s", ttl_s=100))
+    await world.streams.submit(create("short", ttl_s=1))
     await asyncio.sleep(0.001)
-    await world.streams.create(create("later"))
+    await world.streams.submit(create("later"))
     restarted = await start_node(kv, origin_ms=77)
     await asyncio.sleep(1.999)
     assert await stream_exists(restarted, "short"), "nothing expires in the first two seconds"
@@ -203,7 +203,7 @@ async def test_new_leader_delays_expiry_and_extends_ttl_by_a_tenth() -> None:
 async def test_grace_period_covers_stream_touched_by_last_log_entry() -> None:
     kv = StallingKv()
     world = await start_node(kv)
-    await world.streams.create(create("s", ttl_s=1))
+    await world.streams.submit(create("s", ttl_s=1))
     restarted = await start_node(kv, origin_ms=77)
     await asyncio.sleep(1.999)
     assert await stream_exists(restarted, "s"), "nothing expires in the first two seconds"
@@ -212,10 +212,10 @@ async def test_grace_period_covers_stream_touched_by_last_log_entry() -> None:
 async def test_no_grace_period_for_stream_touched_under_new_leader() -> None:
     kv = StallingKv()
     world = await start_node(kv)
-    await world.streams.create(create("s", ttl_s=10))
+    await world.streams.submit(create("s", ttl_s=10))
     restarted = await start_node(kv)
     await asyncio.sleep(5)
-    await restarted.streams.append(append("s"))
+    await restarted.streams.submit(append("s"))
     await asyncio.sleep(9.9)
     assert await stream_exists(restarted, "s")
     await asyncio.sleep(0.1)
@@ -225,7 +225,7 @@ async def test_no_grace_period_for_stream_touched_under_new_leader() -> None:
 async def test_downtime_does_not_count_toward_ttl() -> None:
     kv = StallingKv()
     world = await start_node(kv, origin_ms=1_000_000)
-    await world.streams.create(create("s", ttl_s=100))
+    await world.streams.submit(create("s", ttl_s=100))
     restarted = await start_node(kv, origin_ms=900_000_000)
     await asyncio.sleep(3)
     assert await stream_exists(restarted, "s")
@@ -250,7 +250,7 @@ async def test_follower_read_renews_many_ttls_in_one_batch() -> None:
     )
     driver._ready_loop.start(streams.expiry)
     paths = [f"s{number}" for number in range(50)]
-    await asyncio.gather(*(streams.create(create(path, ttl_s=3600)) for path in paths))
+    await asyncio.gather(*(streams.submit(create(path, ttl_s=3600)) for path in paths))
     await asyncio.sleep(400)
     before = driver.replica.core.log.last
     followers.deliver(FIRST_PEER, ReadIndexRequest(1, tuple(paths), ()))

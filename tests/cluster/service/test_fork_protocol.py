@@ -75,8 +75,8 @@ class Family:
 async def running_family(*, background: bool = True) -> AsyncIterator[Family]:
     async with running_shards(3, background=background) as deployment:
         family = Family(deployment)
-        await family.streams(0).create(replace(create(family.source, ttl_s=3600), body=b"abc"))
-        await family.streams(0).append(append(family.source, b"def"))
+        await family.streams(0).submit(replace(create(family.source, ttl_s=3600), body=b"abc"))
+        await family.streams(0).submit(append(family.source, b"def"))
         yield family
 
 
@@ -106,7 +106,7 @@ async def test_outcomes_match_those_of_local_fork(
         async def observe(shard: int) -> list[object]:
             streams, path = family.streams(shard), family.deployment.path_on(shard, "fork")
             requests = (command, command, replace(command, ttl_s=77))
-            outcomes = [await streams.create(replace(request, path=path)) for request in requests]
+            outcomes = [await streams.submit(replace(request, path=path)) for request in requests]
             rows = (await streams.list_streams(path, "", 1)).streams
             varying = {"path": "", "metadata_version": "", "created_at_ms": 0, "shard": None}
             return [*outcomes, *(replace(row, **varying) for row in rows)]
@@ -117,12 +117,12 @@ async def test_outcomes_match_those_of_local_fork(
 async def test_refuses_fork_of_deleted_or_expired_source() -> None:
     async with running_family(background=False) as family:
         expired = family.deployment.path_on(0, "expired")
-        await family.streams(0).create(create(expired, ttl_s=1))
-        await family.streams(0).create(replace(family.fork, path=family.deployment.path_on(0, "sibling")))
-        await family.streams(0).delete(Delete(family.source))
+        await family.streams(0).submit(create(expired, ttl_s=1))
+        await family.streams(0).submit(replace(family.fork, path=family.deployment.path_on(0, "sibling")))
+        await family.streams(0).submit(Delete(family.source))
         await asyncio.sleep(5)
-        assert await family.streams(1).create(family.fork) == ForkSourceDeleted()
-        assert await family.streams(1).create(create(family.path, fork=Fork(expired, None, 0))) == ForkSourceMissing()
+        assert await family.streams(1).submit(family.fork) == ForkSourceDeleted()
+        assert await family.streams(1).submit(create(family.path, fork=Fork(expired, None, 0))) == ForkSourceMissing()
 
 
 async def test_requests_for_the_path_wait_for_the_fork_in_order() -> None:
@@ -130,7 +130,7 @@ async def test_requests_for_the_path_wait_for_the_fork_in_order() -> None:
         streams = family.streams(1)
         disk = family.deployment.shards[0].world.disk
         disk.hold = True
-        writes = [streams.create(family.fork), streams.append(append(family.path)), streams.create(family.fork)]
+        writes = [streams.submit(family.fork), streams.submit(append(family.path)), streams.submit(family.fork)]
         await asyncio.sleep(0.5)
         head = asyncio.ensure_future(streams.head(family.path))
         assert streams.read_nowait(family.path, START) is None
@@ -146,7 +146,7 @@ async def test_requests_for_the_path_wait_for_the_fork_in_order() -> None:
 async def test_leader_finishes_intent_of_failed_proposer_while_writes_wait() -> None:
     async with running_family() as family:
         await family.deployment.shards[1].group.propose(replace(family.fork, body=b"g"), 0)
-        appended = await family.streams(1).append(append(family.path))
+        appended = await family.streams(1).submit(append(family.path))
         assert isinstance(appended, Appended)
         assert appended.next_offset.position == 8
         family.assert_idle()
@@ -166,7 +166,7 @@ async def test_request_reports_creation_if_leader_completes_its_intent_first(bod
                 group.propose(replace(append(family.path), close=True), 0)
 
         family.streams(1).fork_steps.listener = complete_and_append
-        created = await family.streams(1).create(replace(family.fork, body=body))
+        created = await family.streams(1).submit(replace(family.fork, body=body))
         assert (created.existed, created.closed, created.next_offset.position) == (False, False, 6 + len(body))
         page = await family.streams(1).read(family.path, created.next_offset)
         assert (page.next.position, page.closed) == (7 + len(body), True)
@@ -175,7 +175,7 @@ async def test_request_reports_creation_if_leader_completes_its_intent_first(bod
 async def test_stuck_intent_is_explained() -> None:
     async with running_family(background=False) as family:
         await family.deployment.shards[1].group.propose(family.fork, 0)
-        for request in (family.streams(1).head(family.path), family.streams(1).delete(Delete(family.path))):
+        for request in (family.streams(1).head(family.path), family.streams(1).submit(Delete(family.path))):
             with pytest.raises(Unavailable, match=f"waits for the shard of '{family.source}'"):
                 await request
 
@@ -189,8 +189,8 @@ async def test_unavailable_source_refuses_fork_and_frees_its_path(fault: str) ->
         else:
             disk.hold = True
         with pytest.raises(Unavailable, match=r"shard 0 is unavailable.*nothing was created"):
-            await family.streams(1).create(family.fork)
-        assert isinstance(await family.streams(1).create(create(family.path)), Created)
+            await family.streams(1).submit(family.fork)
+        assert isinstance(await family.streams(1).submit(create(family.path)), Created)
         family.deployment.heal(0)
         disk.release()
         await asyncio.sleep(10)
@@ -201,7 +201,7 @@ async def test_unavailable_source_refuses_fork_and_frees_its_path(fault: str) ->
 async def test_fork_over_quota_leaves_no_pin() -> None:
     async with running_family(background=False) as family:
         with pytest.raises(OverQuota):
-            await family.streams(1).create(replace(family.fork, owner="me", quota=Quota(0, None)))
+            await family.streams(1).submit(replace(family.fork, owner="me", quota=Quota(0, None)))
         assert await family.fork_count() == 0
         family.assert_idle()
 
@@ -209,11 +209,11 @@ async def test_fork_over_quota_leaves_no_pin() -> None:
 async def test_delete_of_last_fork_cascades_across_shards_before_it_is_answered() -> None:
     async with running_family(background=False) as family:
         leaf = family.deployment.path_on(2, "leaf")
-        await family.streams(1).create(family.fork)
-        await family.streams(2).create(create(leaf, fork=Fork(family.path, None, 0)))
+        await family.streams(1).submit(family.fork)
+        await family.streams(2).submit(create(leaf, fork=Fork(family.path, None, 0)))
         for shard, path in enumerate((family.source, family.path)):
-            assert await family.streams(shard).delete(Delete(path)) == Deleted(soft=True)
-        assert await family.streams(2).delete(Delete(leaf)) == Deleted(soft=False)
+            assert await family.streams(shard).submit(Delete(path)) == Deleted(soft=True)
+        assert await family.streams(2).submit(Delete(leaf)) == Deleted(soft=False)
         assert await family.streams(0).head(family.source) == await family.streams(1).head(family.path) == NotFound()
         family.assert_idle()
 
@@ -222,15 +222,15 @@ async def test_unavailable_shard_delays_only_its_own_unpins(monkeypatch: pytest.
     monkeypatch.setattr("durable_streams_cluster.service.fork_protocol.SWEEP_BATCH_SIZE", 2)
     async with running_family() as family:
         deployment, other = family.deployment, family.deployment.path_on(2, "source")
-        await family.streams(2).create(create(other))
+        await family.streams(2).submit(create(other))
         paths = [deployment.path_on(1, f"fork{number}") for number in range(8)]
         for path, source in zip(paths, [family.source, other] * 4, strict=True):
-            await family.streams(1).create(create(path, fork=Fork(source, None, 0)))
-        await family.streams(2).delete(Delete(other))
+            await family.streams(1).submit(create(path, fork=Fork(source, None, 0)))
+        await family.streams(2).submit(Delete(other))
         deployment.cut(0)
         deployment.cut(2)
         for path in paths:
-            assert await family.streams(1).delete(Delete(path)) == Deleted(soft=False)
+            assert await family.streams(1).submit(Delete(path)) == Deleted(soft=False)
         assert await family.streams(2).head(other) == SoftDeleted()
         deployment.heal(2)
         await asyncio.sleep(20)
@@ -242,9 +242,9 @@ async def test_unavailable_shard_delays_only_its_own_unpins(monkeypatch: pytest.
 
 async def test_audit_removes_delayed_pin_but_only_after_an_answer() -> None:
     async with running_family() as family:
-        await family.streams(1).create(replace(family.fork, path=family.deployment.path_on(1, "kept")))
+        await family.streams(1).submit(replace(family.fork, path=family.deployment.path_on(1, "kept")))
         pin = (await family.deployment.shards[1].group.propose(family.fork, 0)).pin
-        await family.streams(1).delete(Delete(family.path))
+        await family.streams(1).submit(Delete(family.path))
         await family.call(0, PIN, pin)
         family.deployment.cut(1)
         await asyncio.sleep(AUDIT_WAIT_S)
@@ -266,7 +266,7 @@ async def test_audit_counts_intents_and_is_answered_only_by_the_owner() -> None:
 async def test_fork_waits_for_short_hold() -> None:
     async with running_family() as family:
         held = await family.call(0, HOLD, Hold("backup"))
-        forked = family.streams(1).create(family.fork)
+        forked = family.streams(1).submit(family.fork)
         await asyncio.sleep(1)
         assert await family.fork_count() == 0
         assert (await family.call(0, RELEASE, Release("backup", held.since_ms))).was_held
@@ -277,9 +277,9 @@ async def test_abandoned_hold_refuses_forks_until_it_expires() -> None:
     async with running_family() as family:
         held = await family.call(0, HOLD, Hold("backup"))
         with pytest.raises(Unavailable, match="a backup is taking its checkpoints"):
-            await family.streams(1).create(family.fork)
+            await family.streams(1).submit(family.fork)
         await asyncio.sleep(MAX_HOLD_MS / 1000)
-        assert isinstance(await family.streams(1).create(family.fork), Created)
+        assert isinstance(await family.streams(1).submit(family.fork), Created)
         assert not (await family.call(0, RELEASE, Release("backup", held.since_ms))).was_held
 
 
@@ -296,22 +296,22 @@ async def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
 
             family.streams(shard).fork_steps.listener = listen
 
-        async def repeat(method: str, command: Create | Delete) -> object:
+        async def repeat(command: Create | Delete) -> object:
             while True:
                 try:
                     async with asyncio.timeout(20):
-                        return await getattr(family.streams(1), method)(command)
+                        return await family.streams(1).submit(command)
                 except (ClusterError, TimeoutError):
                     await asyncio.sleep(1)
 
         crash_after_step(0)
         crash_after_step(1)
-        await repeat("create", replace(family.fork, content_type="application/json"))
-        assert (await repeat("create", replace(family.fork, body=b"g"))).next_offset.position == 7
+        await repeat(replace(family.fork, content_type="application/json"))
+        assert (await repeat(replace(family.fork, body=b"g"))).next_offset.position == 7
         await asyncio.sleep(AUDIT_WAIT_S)
         assert await family.fork_count() == 1
-        await family.streams(0).delete(Delete(family.source))
-        await repeat("delete", Delete(family.path))
+        await family.streams(0).submit(Delete(family.source))
+        await repeat(Delete(family.path))
         await asyncio.sleep(15)
         assert restarts
         assert await family.streams(0).head(family.source) == NotFound()
@@ -329,14 +329,14 @@ async def test_concurrent_forks_into_one_append_succeed_on_a_slow_node(monkeypat
     monkeypatch.setattr(forking, "_run_slice", run_slice_slowly)
     async with running_family() as family:
         source, counts = family.deployment.path_on(0, "json"), range(125_000, 45_000, -1_000)
-        await family.streams(0).create(
+        await family.streams(0).submit(
             Create(source, "application/json", None, None, False, b"1," * 125_000 + b"1", None)
         )
         forks = [
             Create(family.deployment.path_on(1, f"f{count}"), None, None, None, False, b"", Fork(source, START, count))
             for count in counts
         ]
-        results = [family.streams(1).create(fork) for fork in forks]
+        results = [family.streams(1).submit(fork) for fork in forks]
         assert [(await result).next_offset.position for result in results] == [2 * count - 1 for count in counts]
 
 
@@ -347,11 +347,11 @@ async def test_forks_that_wait_for_one_shard_do_not_block_others(
     monkeypatch.setattr(forking, "MAX_PENDING_FORKS", 2)
     async with running_family() as family:
         deployment, streams = family.deployment, family.streams(1)
-        await streams.create(family.fork)
+        await streams.submit(family.fork)
         deployment.cut(0)
 
         def fork(name: str, source: str) -> Any:
-            return streams.create(create(deployment.path_on(1, name), fork=Fork(source, START, 1)))
+            return streams.submit(create(deployment.path_on(1, name), fork=Fork(source, START, 1)))
 
         blocked_source = family.path if is_inherited else family.source
         blocked = [fork(name, blocked_source) for name in "ab"]
@@ -359,7 +359,7 @@ async def test_forks_that_wait_for_one_shard_do_not_block_others(
             fork("c", blocked_source)
         sources = [deployment.path_on(shard, "healthy") for shard in (1, 2)]
         for source in sources:
-            await deployment.shards[1].router.create(replace(create(source), body=b"abc"))
+            await deployment.shards[1].router.submit(replace(create(source), body=b"abc"))
             assert isinstance(await fork(f"fork-of-{source}", source), Created)
         for result in blocked:
             with pytest.raises(Unavailable):

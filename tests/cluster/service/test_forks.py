@@ -39,15 +39,15 @@ async def test_forks_source_as_it_is_at_apply(
 ) -> None:
     world = await start_node()
     if source == "replaced in flight":
-        await world.streams.create(replace(create("s"), content_type=JSON, body=b"1,2,3,4,5,6,7,8"))
+        await world.streams.submit(replace(create("s"), content_type=JSON, body=b"1,2,3,4,5,6,7,8"))
     world.disk.hold = True
-    world.streams.delete(Delete("s"))
-    created = world.streams.create(replace(create("s"), content_type=content_type, body=body))
+    world.streams.submit(Delete("s"))
+    created = world.streams.submit(replace(create("s"), content_type=content_type, body=body))
     if source == "applied":
         world.disk.release()
         await created
-    forked = world.streams.create(fork(sub_offset))
-    closed = world.streams.append(Append("f", None, b"", True, None, None))
+    forked = world.streams.submit(fork(sub_offset))
+    closed = world.streams.submit(Append("f", None, b"", True, None, None))
     await settle()
     world.disk.release()
     if expected is None:
@@ -63,9 +63,9 @@ async def test_forks_source_as_it_is_at_apply(
 async def test_searches_of_one_owner_do_not_delay_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forking, "MAX_PENDING_FORKS", 5)
     world = await start_node()
-    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-    slow = [world.streams.create(replace(fork(60_000, f"f{number}"), owner="a")) for number in range(5)]
-    assert isinstance(await world.streams.create(replace(fork(2 * STEPS_PER_YIELD), owner="b")), Created)
+    await world.streams.submit(replace(create("s"), content_type=JSON, body=NUMBERS))
+    slow = [world.streams.submit(replace(fork(60_000, f"f{number}"), owner="a")) for number in range(5)]
+    assert isinstance(await world.streams.submit(replace(fork(2 * STEPS_PER_YIELD), owner="b")), Created)
     assert not await stream_exists(world, "f0")
     assert [type(await future) for future in slow] == 5 * [Created]
 
@@ -73,11 +73,11 @@ async def test_searches_of_one_owner_do_not_delay_another(monkeypatch: pytest.Mo
 @pytest.mark.parametrize("owners", ["aaaa", "abcd"], ids=["same owner", "all slots taken"])
 async def test_cheap_fork_does_not_wait_for_long_searches(owners: str) -> None:
     world = await start_node()
-    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
+    await world.streams.submit(replace(create("s"), content_type=JSON, body=NUMBERS))
     slow = [
-        world.streams.create(replace(fork(60_000, f"f{number}"), owner=owner)) for number, owner in enumerate(owners)
+        world.streams.submit(replace(fork(60_000, f"f{number}"), owner=owner)) for number, owner in enumerate(owners)
     ]
-    assert isinstance(await world.streams.create(replace(fork(1), owner="a")), Created)
+    assert isinstance(await world.streams.submit(replace(fork(1), owner="a")), Created)
     assert not await stream_exists(world, "f0")
     assert [type(await future) for future in slow] == len(owners) * [Created]
 
@@ -85,15 +85,15 @@ async def test_cheap_fork_does_not_wait_for_long_searches(owners: str) -> None:
 async def test_resolution_delays_only_writes_to_the_new_fork() -> None:
     """Regression: a thousand such forks in one log entry stalled all replicas for minutes."""
     world = await start_node()
-    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-    await world.streams.create(create("other"))
-    created = world.streams.create(fork(MAX_SCAN_STEPS))
+    await world.streams.submit(replace(create("s"), content_type=JSON, body=NUMBERS))
+    await world.streams.submit(create("other"))
+    created = world.streams.submit(fork(MAX_SCAN_STEPS))
     queued = [
-        world.streams.append(Append("f", JSON, b"2", False, None, None)),
-        world.streams.delete(Delete("f")),
-        world.streams.create(fork(1)),
+        world.streams.submit(Append("f", JSON, b"2", False, None, None)),
+        world.streams.submit(Delete("f")),
+        world.streams.submit(fork(1)),
     ]
-    assert isinstance(await world.streams.append(append("other")), Appended)
+    assert isinstance(await world.streams.submit(append("other")), Appended)
     assert world.streams._fork_resolver.queues
     assert [type(result) for result in (await created, *[await result for result in queued])] == [
         Created,
@@ -107,25 +107,25 @@ async def test_resolution_delays_only_writes_to_the_new_fork() -> None:
 
 async def test_repeated_create_needs_no_search_unless_fork_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     world = await start_node()
-    await world.streams.create(replace(create("s"), content_type=JSON, body=b"1,2,3"))
-    await world.streams.create(fork(2))
-    deleted, repeated = world.streams.delete(Delete("f")), world.streams.create(fork(2))
+    await world.streams.submit(replace(create("s"), content_type=JSON, body=b"1,2,3"))
+    await world.streams.submit(fork(2))
+    deleted, repeated = world.streams.submit(Delete("f")), world.streams.submit(fork(2))
     assert isinstance(await deleted, Deleted)
     created = await repeated
     assert isinstance(created, Created)
     assert not created.existed
     monkeypatch.setattr(forks, "resolve_fork_point", None)
-    assert await world.streams.create(fork(2)) == replace(created, existed=True)
+    assert await world.streams.submit(fork(2)) == replace(created, existed=True)
 
 
 async def test_queued_writes_count_toward_admission_limit() -> None:
     world = await start_node(limits=Limits(max_append_bytes=50_000, max_inflight_bytes=100_000))
-    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-    created = world.streams.create(fork(1))
+    await world.streams.submit(replace(create("s"), content_type=JSON, body=NUMBERS))
+    created = world.streams.submit(fork(1))
     fork_append = Append("f", JSON, b'"%b"' % (30_000 * b"x"), False, None, None)
-    queued = [world.streams.append(fork_append) for _ in range(3)]
+    queued = [world.streams.submit(fork_append) for _ in range(3)]
     with pytest.raises(Overloaded, match="too many bytes"):
-        world.streams.append(fork_append)
+        world.streams.submit(fork_append)
     assert isinstance(await created, Created)
     assert [type(await result) for result in queued] == 3 * [Appended]
     assert (world.driver.admission.inflight_bytes, world.driver.admission.pending_writes) == (0, 0)
@@ -135,12 +135,12 @@ async def test_limits_pending_forks_and_queued_writes(monkeypatch: pytest.Monkey
     monkeypatch.setattr(forking, "MAX_PENDING_FORKS", 3)
     monkeypatch.setattr(forking, "MAX_QUEUED_WRITES", 2)
     world = await start_node()
-    await world.streams.create(replace(create("s"), content_type=JSON, body=NUMBERS))
-    created = [world.streams.create(fork(1, f"f{number}")) for number in range(3)]
+    await world.streams.submit(replace(create("s"), content_type=JSON, body=NUMBERS))
+    created = [world.streams.submit(fork(1, f"f{number}")) for number in range(3)]
     with pytest.raises(Overloaded, match="nothing was created"):
-        world.streams.create(fork(1))
+        world.streams.submit(fork(1))
     fork_append = Append("f0", JSON, b"2", False, None, None)
-    created += [world.streams.append(fork_append)]
+    created += [world.streams.submit(fork_append)]
     with pytest.raises(Overloaded, match="nothing was stored"):
-        world.streams.append(fork_append)
+        world.streams.submit(fork_append)
     assert len([await result for result in created]) == 4

@@ -71,7 +71,7 @@ class History:
     async def run(self, steps: list[str]) -> list[object]:
         loop = asyncio.get_running_loop()
         self.paths.append(root := self.new_path())
-        await self.streams(root).create(replace(create(root), content_type=self.content_type))
+        await self.streams(root).submit(replace(create(root), content_type=self.content_type))
         for step in ("append", "append", self.rng.choice(["append", "compact"]), *steps):
             # Every step starts at the same time in both deployments, however long the previous one took.
             await asyncio.sleep(STEP_S - loop.time() % STEP_S)
@@ -96,7 +96,7 @@ class History:
                 body = json.dumps(self.rng.choices(["a,b", {"c": [1, 2]}, 3], k=self.rng.randint(1, 3)))[1:-1]
             else:
                 body = "".join(self.rng.choices(["\r", "\n", "\r\n", "text"], k=self.rng.randint(1, 3)))
-            futures.append(self.streams(path).append(Append(path, self.content_type, body.encode(), False, None, None)))
+            futures.append(self.streams(path).submit(Append(path, self.content_type, body.encode(), False, None, None)))
         assert all([isinstance(await future, Appended) for future in futures])
 
     async def fork(self, path: str, page: Page) -> None:
@@ -107,7 +107,7 @@ class History:
         if self.rng.random() < 0.4:
             fork = Fork(path, None, 0)
         name = self.new_path()
-        outcome = await self.streams(name).create(replace(create(name, fork=fork), content_type=None))
+        outcome = await self.streams(name).submit(replace(create(name, fork=fork), content_type=None))
         self.transcript.append(outcome.next_offset.position if isinstance(outcome, Created) else outcome)
         if isinstance(outcome, Created):
             self.paths.append(name)
@@ -149,7 +149,7 @@ class History:
     async def delete(self, _path: str, _page: Page) -> None:
         if len(self.paths) > 1:
             path = self.paths.pop(self.rng.randrange(len(self.paths) - 1))
-            await self.streams(path).delete(Delete(path))
+            await self.streams(path).submit(Delete(path))
 
     async def observe(self, path: str) -> None:
         rng, meta = self.rng, lookup(self.deployment, path)[1]
@@ -203,9 +203,9 @@ async def build_chain(deployment: Deployment, *parts: tuple[int, list[bytes]]) -
     paths: list[str] = []
     for index, (shard, bodies) in enumerate(parts):
         path, streams = deployment.path_on(shard, f"chain/{index}"), deployment.shards[shard].local
-        assert isinstance(await streams.create(create(path, fork=Fork(paths[-1], None, 0) if paths else None)), Created)
+        assert isinstance(await streams.submit(create(path, fork=Fork(paths[-1], None, 0) if paths else None)), Created)
         for body in bodies:
-            assert isinstance(await streams.append(append(path, body)), Appended)
+            assert isinstance(await streams.submit(append(path, body)), Appended)
         paths.append(path)
     return paths
 
@@ -224,7 +224,7 @@ async def test_only_inherited_data_is_unavailable_while_ancestor_shard_is_down()
         fork_point, inside = meta.tail_offset, meta.offset_at(2)
         deployment.cut(0)
 
-        assert isinstance(await streams.append(append(path, b"\nd")), Appended)
+        assert isinstance(await streams.submit(append(path, b"\nd")), Appended)
         assert isinstance(await streams.head(path), StreamInfo)
         assert (await streams.list_streams("", "", 10)).streams[0].size_bytes == 6
         assert (await read_page(streams, path, fork_point)).content == b"\nd"
@@ -235,7 +235,7 @@ async def test_only_inherited_data_is_unavailable_while_ancestor_shard_is_down()
             with pytest.raises(Unavailable, match="inherits from shard 0"):
                 await streams.read(path, at)
         with pytest.raises(Unavailable):
-            await streams.create(create(deployment.path_on(1), fork=Fork(path, inside, 0)))
+            await streams.submit(create(deployment.path_on(1), fork=Fork(path, inside, 0)))
 
         deployment.heal(0)
         await asyncio.sleep(10)
@@ -258,7 +258,7 @@ async def test_sse_from_fork_point_joins_crlf_unless_ancestor_shard_is_down(is_d
         if is_down:
             deployment.cut(0)
         live = await start_get(node, f"{path}?offset={lookup(deployment, path)[1].tail_offset}&live=sse")
-        await node.local.append(append(path, b"\nb"))
+        await node.local.submit(append(path, b"\nb"))
         await asyncio.sleep(2 * local.CRLF_WAIT_S)
         assert (b"event: data\ndata:\ndata:b\n" if is_down else b"event: data\ndata:b\n") in live.body
         live.disconnect()
@@ -276,7 +276,7 @@ async def test_state_view_and_event_offsets_include_inherited_events() -> None:
         for shard in (0, 1):
             node, path = deployment.shards[shard], deployment.path_on(shard)
             event = b'{"type":"t","key":"%d","value":{},"headers":{"operation":"upsert"}}' % shard
-            await node.local.create(replace(create(path, fork=fork), content_type=JSON, body=event))
+            await node.local.submit(replace(create(path, fork=fork), content_type=JSON, body=event))
             fork = Fork(path, None, 0)
             offsets.append(str(lookup(deployment, path)[1].tail_offset))
         events = json.loads((await start_get(node, path)).body)
@@ -302,7 +302,7 @@ async def test_serves_cached_segment_after_fork_has_grown() -> None:
         streams = deployment.shards[1].local
         await read_page(streams, path)
         deployment.cut(0)
-        await streams.append(append(path, b"b"))
+        await streams.submit(append(path, b"b"))
         assert (await read_page(streams, path)).content == b"ab"
 
 
@@ -337,7 +337,7 @@ async def test_coalesces_and_limits_queries_to_unresponsive_shard(monkeypatch: p
 async def test_read_starts_over_if_fork_changes_during_query(change: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_shards(2) as deployment:
         source, path = await build_chain(deployment, (0, [b"a"]), (1, [b"b", b"c"]))
-        await deployment.shards[0].local.delete(Delete(source))
+        await deployment.shards[0].local.submit(Delete(source))
         node = deployment.shards[1]
         calls = GatedCalls(node, monkeypatch)
         reading = asyncio.ensure_future(node.local.read(path, START))
@@ -369,7 +369,7 @@ async def test_lagging_replica_runs_read_barrier_before_reporting_segment_missin
         async def catch_up() -> None:
             nonlocal barriers
             barriers += 1
-            await node.local.append(append(path, b"b"))
+            await node.local.submit(append(path, b"b"))
 
         server = SegmentServer(node.group, catch_up)
         query = Query(InheritedSegment(ref, 0, 2), 0, meta.generation, ReadRecords(0, 2, 10, 10))
@@ -396,7 +396,7 @@ async def test_size_retention_trims_inside_inherited_segment_once_its_shard_is_b
         _, path = await build_chain(deployment, (0, [b"aa", b"bb"]), (1, []))
         streams = deployment.shards[1].local
         deployment.cut(0)
-        await streams.append(append(path, b"cc"))
+        await streams.submit(append(path, b"cc"))
         await asyncio.sleep(10)
         assert lookup(deployment, path)[1].head == 0
         deployment.heal(0)
@@ -409,9 +409,9 @@ async def test_inherited_data_ages_from_creation_of_fork() -> None:
         (source,) = await build_chain(deployment, (0, [b"a", b"b"]))
         await asyncio.sleep(100)
         path, streams = deployment.path_on(1, "chain/1"), deployment.shards[1].local
-        await streams.create(create(path, fork=Fork(source, None, 0)))
+        await streams.submit(create(path, fork=Fork(source, None, 0)))
         await asyncio.sleep(50)
-        await streams.append(append(path, b"c"))
+        await streams.submit(append(path, b"c"))
         assert lookup(deployment, path)[1].head == 0
         deployment.cut(0)
         await asyncio.sleep(30)

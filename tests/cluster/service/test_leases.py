@@ -52,25 +52,25 @@ async def assert_expires_in(world: World, seconds: float) -> None:
 
 async def test_lease_expires_one_duration_after_last_renewal() -> None:
     async with serve() as world:
-        await world.streams.create(create())
+        await world.streams.submit(create())
         for _ in range(3):
             await asyncio.sleep(DURATION_S - 1)
-            await world.streams.renew_lease(RenewLease("s"))
+            await world.streams.submit(RenewLease("s"))
         await assert_expires_in(world, DURATION_S)
 
 
 async def test_shortened_lease_expires_at_its_new_deadline() -> None:
     async with serve() as world:
-        await world.streams.create(create(duration_s=600))
+        await world.streams.submit(create(duration_s=600))
         await asyncio.sleep(1)
-        await world.streams.renew_lease(RenewLease("s", duration_ms=1_000))
+        await world.streams.submit(RenewLease("s", duration_ms=1_000))
         await assert_expires_in(world, 1)
 
 
 async def test_restart_grants_full_duration_to_all_leases() -> None:
     kv, paths = StallingKv(), ["s", *map(str, range(2 * BATCH_SIZE))]
     async with serve(kv) as world:
-        await asyncio.gather(*(world.streams.create(create(path)) for path in paths))
+        await asyncio.gather(*(world.streams.submit(create(path)) for path in paths))
         await asyncio.sleep(DURATION_S - 1)
         await world.driver.drain()
     async with serve(kv) as world:
@@ -83,13 +83,13 @@ async def test_restart_grants_full_duration_to_all_leases() -> None:
 @pytest.mark.parametrize("outage", ["pause", "disk stall"])
 async def test_outage_grants_full_duration(outage: str) -> None:
     async with serve() as world:
-        await world.streams.create(create())
+        await world.streams.submit(create())
         await asyncio.sleep(1)
         if outage == "pause":
             asyncio.get_running_loop().virtual_selector.now_s += 2 * DURATION_S  # type: ignore[attr-defined]
         else:
             world.disk.hold = True
-            heartbeat = world.streams.renew_lease(RenewLease("s"))
+            heartbeat = world.streams.submit(RenewLease("s"))
             await asyncio.sleep(DURATION_S + 0.5)
             world.disk.release()
             await heartbeat
@@ -98,7 +98,7 @@ async def test_outage_grants_full_duration(outage: str) -> None:
 
 async def test_short_pauses_do_not_keep_long_lease_alive() -> None:
     async with serve() as world:
-        await world.streams.create(create(duration_s=10))
+        await world.streams.submit(create(duration_s=10))
         for _ in range(6):
             asyncio.get_running_loop().virtual_selector.now_s += 1  # type: ignore[attr-defined]
             await asyncio.sleep(1)
@@ -108,19 +108,19 @@ async def test_short_pauses_do_not_keep_long_lease_alive() -> None:
 @pytest.mark.parametrize("is_writer_alive", [True, False])
 async def test_recurring_outages_expire_only_dead_writer(is_writer_alive: bool) -> None:
     async with serve() as world:
-        await world.streams.create(create())
+        await world.streams.submit(create())
         for _ in range(3 * DURATION_S):
             asyncio.get_running_loop().virtual_selector.now_s += 2 * DURATION_S  # type: ignore[attr-defined]
             await asyncio.sleep(1)
             if is_writer_alive:
-                await world.streams.renew_lease(RenewLease("s"))
+                await world.streams.submit(RenewLease("s"))
         assert await has_expired(world) != is_writer_alive
 
 
 async def test_slow_batch_does_not_postpone_leases_that_are_already_due() -> None:
     async with serve() as world:
         paths = [*map(str, range(2 * BATCH_SIZE))]
-        await asyncio.gather(*(world.streams.create(create(path)) for path in paths))
+        await asyncio.gather(*(world.streams.submit(create(path)) for path in paths))
         world.disk.hold = True
         await asyncio.sleep(DURATION_S + 2)
         world.disk.release()
@@ -130,7 +130,7 @@ async def test_slow_batch_does_not_postpone_leases_that_are_already_due() -> Non
 
 async def test_leader_cancels_expiry_that_it_did_not_decide() -> None:
     async with serve() as world:
-        await world.streams.create(create())
+        await world.streams.submit(create())
         stream = world.streams.expiry.lookup_local("s")
         assert isinstance(stream, tuple)
         stale = ExpireLease("s", stream[0].id, None, stream[1].leases[0].renewed_at)
@@ -141,24 +141,24 @@ async def test_leader_cancels_expiry_that_it_did_not_decide() -> None:
 async def test_heartbeat_is_admitted_despite_overload(cause: str) -> None:
     limits = Limits(max_pending_proposals=1) if cause == "proposals" else Limits()
     async with serve(limits=limits) as world:
-        await world.streams.create(create())
+        await world.streams.submit(create())
         append = Append("s", TEXT, b"x", False, None, None)
         world.driver.group.reserve(append, limits.max_inflight_bytes if cause == "bytes" else 0)
         with pytest.raises(Overloaded):
-            world.streams.append(append)
-        assert isinstance(await world.streams.renew_lease(RenewLease("s")), LeaseRenewed)
+            world.streams.submit(append)
+        assert isinstance(await world.streams.submit(RenewLease("s")), LeaseRenewed)
 
 
 async def test_low_disk_space_blocks_neither_heartbeats_nor_expiry() -> None:
     async with serve() as world:
-        await world.streams.create(create())
+        await world.streams.submit(create())
         await set_free_space(world, 1)
         with pytest.raises(StorageFull):
-            await world.streams.append(Append("s", TEXT, b"x", False, None, None))
+            await world.streams.submit(Append("s", TEXT, b"x", False, None, None))
         with pytest.raises(StorageFull):
-            await world.streams.renew_lease(RenewLease("s", final_message=b"longer", content_type=TEXT))
+            await world.streams.submit(RenewLease("s", final_message=b"longer", content_type=TEXT))
         for _ in range(3):
             await asyncio.sleep(DURATION_S - 1)
-            assert isinstance(await world.streams.renew_lease(RenewLease("s")), LeaseRenewed)
+            assert isinstance(await world.streams.submit(RenewLease("s")), LeaseRenewed)
         await assert_expires_in(world, DURATION_S)
         assert await content(world, "s") == b"died"

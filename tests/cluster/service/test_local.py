@@ -21,10 +21,10 @@ pytestmark = pytest.mark.loop("virtual")
 
 async def test_read_returns_not_found_if_stream_is_deleted_during_renewal() -> None:
     world = await start_node()
-    await world.streams.create(create("s", ttl_s=10))
-    await world.streams.append(append("s"))
+    await world.streams.submit(create("s", ttl_s=10))
+    await world.streams.submit(append("s"))
     await asyncio.sleep(5)
-    deleted = asyncio.ensure_future(world.streams.delete(Delete("s")))
+    deleted = asyncio.ensure_future(world.streams.submit(Delete("s")))
     read = asyncio.ensure_future(world.streams.read("s", OffsetSentinel.START))
     assert await deleted == Deleted(soft=False)
     assert await read == NotFound()
@@ -32,14 +32,14 @@ async def test_read_returns_not_found_if_stream_is_deleted_during_renewal() -> N
 
 async def test_readers_of_same_range_share_a_page() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
-    await world.streams.append(append("s", b"1"))
+    await world.streams.submit(create("s"))
+    await world.streams.submit(append("s", b"1"))
     one, two = (
         await world.streams.read("s", OffsetSentinel.START),
         await world.streams.read("s", OffsetSentinel.START),
     )
     assert one is two
-    await world.streams.append(append("s", b"2"))
+    await world.streams.submit(append("s", b"2"))
     assert await content(world, "s") == b"12"
     assert isinstance(one, Page)
     assert one.bodies == [b"1"], "a page is never changed"
@@ -48,15 +48,15 @@ async def test_readers_of_same_range_share_a_page() -> None:
 async def test_read_nowait_matches_read_or_returns_none() -> None:
     world = await start_node()
     streams = world.streams
-    await streams.create(create("s"))
-    await streams.append(append("s", b"one"))
+    await streams.submit(create("s"))
+    await streams.submit(append("s", b"one"))
     assert streams.read_nowait("s", OffsetSentinel.START) == await streams.read("s", OffsetSentinel.START)
     assert streams.read_nowait("s", OffsetSentinel.NOW) == await streams.read("s", OffsetSentinel.NOW)
     assert streams.read_nowait("nowhere", OffsetSentinel.START) == NotFound()
-    await streams.create(create("window", ttl_s=60))
+    await streams.submit(create("window", ttl_s=60))
     assert streams.read_nowait("window", OffsetSentinel.START) is None, "the read must renew the TTL"
     for _ in range(2 * FIRST_SLICE_RECORDS):
-        await streams.append(append("s", b"x"))
+        await streams.submit(append("s", b"x"))
     assert streams.read_nowait("s", OffsetSentinel.START) is None, "a large page is built incrementally"
     page = await streams.read("s", OffsetSentinel.START)
     assert streams.read_nowait("s", OffsetSentinel.START) is page
@@ -64,19 +64,19 @@ async def test_read_nowait_matches_read_or_returns_none() -> None:
 
 async def test_offsets_of_expired_stream_are_gone() -> None:
     world = await start_node()
-    await world.streams.create(create("s", ttl_s=10))
-    appended = await world.streams.append(append("s"))
+    await world.streams.submit(create("s", ttl_s=10))
+    appended = await world.streams.submit(append("s"))
     assert isinstance(appended, Appended)
     await asyncio.sleep(10)
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     assert await world.streams.read("s", appended.next_offset) == OffsetGone(START)
 
 
 async def test_acknowledged_append_is_immediately_readable() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     for number in range(5):
-        await world.streams.append(append("s", b"%d" % number))
+        await world.streams.submit(append("s", b"%d" % number))
         assert (await content(world, "s"))[-1:] == b"%d" % number
 
 
@@ -86,19 +86,19 @@ async def test_acknowledged_append_is_immediately_readable() -> None:
 async def test_in_flight_bytes_and_operations_are_limited_and_released() -> None:
     limits = replace(Limits(), max_inflight_bytes=10_000, max_append_bytes=9_000, max_pending_proposals=5)
     world = await start_node(limits=limits)
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     world.disk.hold = True
-    large = asyncio.ensure_future(world.streams.append(append("s", b"x" * 9_000)))
+    large = asyncio.ensure_future(world.streams.submit(append("s", b"x" * 9_000)))
     await settle()
     with pytest.raises(Overloaded, match="bytes"):
-        await world.streams.append(append("s", b"y" * 1_000))
+        await world.streams.submit(append("s", b"y" * 1_000))
     world.disk.release()
     assert isinstance(await large, Appended)
     world.disk.hold = True
-    small = [asyncio.ensure_future(world.streams.append(append("s"))) for _ in range(5)]
+    small = [asyncio.ensure_future(world.streams.submit(append("s"))) for _ in range(5)]
     await settle()
     with pytest.raises(Overloaded, match="too many proposals"):
-        await world.streams.append(append("s"))
+        await world.streams.submit(append("s"))
     world.disk.release()
     await asyncio.gather(*small)
     assert (world.driver.admission.pending_writes, world.driver.admission.inflight_bytes) == (0, 0)
@@ -108,25 +108,25 @@ async def test_in_flight_bytes_and_operations_are_limited_and_released() -> None
 async def test_write_stall_rejects_new_writes_and_completes_admitted_ones() -> None:
     kv = StallingKv()
     world = await start_node(kv)
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     kv.stalls = 3
-    first = asyncio.ensure_future(world.streams.append(append("s", b"1")))
+    first = asyncio.ensure_future(world.streams.submit(append("s", b"1")))
     await settle()
     with pytest.raises(Overloaded, match="write stall"):
-        await world.streams.append(append("s", b"2"))
+        await world.streams.submit(append("s", b"2"))
     assert await content(world, "s") == b"", "reads continue and see no new data"
     assert isinstance(await first, Appended)
     assert kv.stalls == 0
-    assert isinstance(await world.streams.append(append("s", b"3")), Appended)
+    assert isinstance(await world.streams.submit(append("s", b"3")), Appended)
     assert await content(world, "s") == b"13"
 
 
 async def test_stalled_apply_batch_is_invisible_until_written() -> None:
     kv = StallingKv()
     world = await start_node(kv)
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     world.disk.hold = True
-    first = asyncio.ensure_future(world.streams.append(append("s", b"1")))
+    first = asyncio.ensure_future(world.streams.submit(append("s", b"1")))
     await settle()
     kv.stalls = 2
     world.disk.release()
@@ -139,14 +139,14 @@ async def test_stalled_apply_batch_is_invisible_until_written() -> None:
 
 async def test_drain_rejects_new_writes_and_completes_in_flight_ones() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     world.disk.hold = True
-    in_flight = asyncio.ensure_future(world.streams.append(append("s")))
+    in_flight = asyncio.ensure_future(world.streams.submit(append("s")))
     await settle()
     drained = asyncio.ensure_future(world.driver.drain())
     await settle()
     with pytest.raises(ShuttingDown):
-        await world.streams.append(append("s"))
+        await world.streams.submit(append("s"))
     assert not drained.done()
     world.disk.release()
     assert isinstance(await in_flight, Appended)
@@ -160,12 +160,12 @@ async def test_drain_rejects_new_writes_and_completes_in_flight_ones() -> None:
 
 async def test_failed_fsync_is_fatal_and_acknowledges_nothing() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     failure = StorageError("the disk is on fire")
     world.disk.hold = True
-    in_flight = [asyncio.ensure_future(world.streams.append(append("s"))) for _ in range(2)]
+    in_flight = [asyncio.ensure_future(world.streams.submit(append("s"))) for _ in range(2)]
     await settle()
-    queued = asyncio.ensure_future(world.streams.append(append("s")))
+    queued = asyncio.ensure_future(world.streams.submit(append("s")))
     await settle()
     world.disk.failure = failure
     world.disk.release()
@@ -174,11 +174,11 @@ async def test_failed_fsync_is_fatal_and_acknowledges_nothing() -> None:
     assert world.driver.failure is failure
     assert not any(task.done() and task.exception() is None for task in [*in_flight, queued])
     with pytest.raises(Unavailable):
-        await world.streams.append(append("s"))
+        await world.streams.submit(append("s"))
     with pytest.raises(Unavailable):
-        world.streams.create(create("t"))
+        world.streams.submit(create("t"))
     with pytest.raises(Unavailable):
-        world.streams.delete(Delete("s"))
+        world.streams.submit(Delete("s"))
     for reads in (world.streams.read("s", OffsetSentinel.START), world.streams.head("s")):
         with pytest.raises(Unavailable):
             await reads
@@ -190,13 +190,13 @@ async def test_failed_fsync_is_fatal_and_acknowledges_nothing() -> None:
 
 async def test_writes_during_slow_fsync_trigger_no_extra_steps() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     world.disk.hold = True
-    appends = [asyncio.ensure_future(world.streams.append(append("s")))]
+    appends = [asyncio.ensure_future(world.streams.submit(append("s")))]
     await asyncio.sleep(1)
     steps = world.metrics.replica_steps
     for _ in range(20):
-        appends.append(asyncio.ensure_future(world.streams.append(append("s"))))
+        appends.append(asyncio.ensure_future(world.streams.submit(append("s"))))
         await settle()
     assert world.metrics.replica_steps == steps
     world.disk.hold = False
@@ -218,7 +218,7 @@ async def test_failed_store_write_is_fatal() -> None:
     kv = StallingKv()
     world = await start_node(kv)
     kv.broken = True
-    waiting = asyncio.ensure_future(world.streams.create(create("s")))
+    waiting = asyncio.ensure_future(world.streams.submit(create("s")))
     await settle()
     assert len(world.fatal) == 1
     assert not waiting.done()
@@ -227,11 +227,11 @@ async def test_failed_store_write_is_fatal() -> None:
 
 async def test_timeout_distinguishes_logged_from_queued_writes() -> None:
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     world.disk.hold = True
-    logged = asyncio.ensure_future(world.streams.append(append("s", b"logged")))
+    logged = asyncio.ensure_future(world.streams.submit(append("s", b"logged")))
     await settle()
-    queued = asyncio.ensure_future(world.streams.append(append("s", b"queued")))
+    queued = asyncio.ensure_future(world.streams.submit(append("s", b"queued")))
     await asyncio.sleep(world.limits.proposal_timeout_s)
     world.driver.fail_overdue_requests()
     await settle()
@@ -254,21 +254,21 @@ async def test_timeout_distinguishes_logged_from_queued_writes() -> None:
 async def test_watch_wakes_only_on_changes_to_its_stream() -> None:
     world = await start_node()
     for path in ("s", "t"):
-        await world.streams.create(create(path))
+        await world.streams.submit(create(path))
     with world.streams.watch("s") as watch:
-        await world.streams.append(append("t"))
+        await world.streams.submit(append("t"))
         assert not await watch.wait(1)
-        await world.streams.append(append("s"))
+        await world.streams.submit(append("s"))
         assert await watch.wait(1), "a change between two waits is not lost"
         assert not await watch.wait(1)
         closing = Append("s", None, b"", True, None, None)
         waiting = asyncio.ensure_future(watch.wait(1))
         await asyncio.sleep(0)
-        await world.streams.append(closing)
+        await world.streams.submit(closing)
         assert await waiting
         waiting = asyncio.ensure_future(watch.wait(1))
         await asyncio.sleep(0)
-        await world.streams.delete(Delete("s"))
+        await world.streams.submit(Delete("s"))
         assert await waiting
     with world.streams.watch("nowhere") as missing_watch:
         assert not await missing_watch.wait(0.5)
@@ -277,11 +277,11 @@ async def test_watch_wakes_only_on_changes_to_its_stream() -> None:
 @pytest.mark.parametrize("bodies", [(b"a\r", b"\nb"), (b"a", b"\nb"), (b"", b"b")])
 async def test_notification_carries_the_page_that_a_read_returns(bodies: tuple[bytes, bytes]) -> None:
     world = await start_node()
-    created = await world.streams.create(Create("s", "text/plain", None, None, False, bodies[0], None))
+    created = await world.streams.submit(Create("s", "text/plain", None, None, False, bodies[0], None))
     assert isinstance(created, Created)
     pages: list[Page | None] = []
     world.streams.watches.register("s", "reader", pages.append)
-    await world.streams.append(Append("s", "text/plain", bodies[1], True, None, None))
+    await world.streams.submit(Append("s", "text/plain", bodies[1], True, None, None))
     assert pages == [await world.streams.read("s", created.next_offset)]
-    await world.streams.delete(Delete("s"))
+    await world.streams.submit(Delete("s"))
     assert pages[1:] == [None]

@@ -39,9 +39,9 @@ def test_cache_respects_size_limit_without_double_counting(puts: list[tuple[int,
 async def test_concurrent_readers_share_one_page_build(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_module, "SLICE_RECORDS", 2)
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     for number in range(9):
-        await world.streams.append(append("s", b"%d" % number))
+        await world.streams.submit(append("s", b"%d" % number))
     readers = [asyncio.ensure_future(world.streams.read("s", OffsetSentinel.START)) for _ in range(20)]
     await asyncio.sleep(0)  # All readers have started, and the first is building the page.
     readers[0].cancel()  # Cancelling the reader that started the build must not affect the others.

@@ -119,22 +119,22 @@ def quota_service(world: World, policy: str = QUOTA_POLICY) -> LocalStreamServic
 
 async def test_internal_streams_are_charged_except_for_bookkeeping() -> None:
     streams = quota_service(await start_node())
-    await streams.create(replace(create("__ds/s"), owner=OWNER))
+    await streams.submit(replace(create("__ds/s"), owner=OWNER))
     command = append("__ds/s", b"more than ten bytes")
     with pytest.raises(Overloaded, match="storage quota exceeded"):
-        await streams.append(command)
-    assert isinstance(await streams.append(replace(command, is_quota_exempt=True)), Appended)
-    assert isinstance(await streams.append(replace(command, close=True)), Appended)
+        await streams.submit(command)
+    assert isinstance(await streams.submit(replace(command, is_quota_exempt=True)), Appended)
+    assert isinstance(await streams.submit(replace(command, close=True)), Appended)
 
 
 @pytest.mark.parametrize("earlier_owner", ["no stream", None, "durable-streams other"])
 async def test_quota_holds_for_append_while_create_is_in_flight(earlier_owner: str | None) -> None:
     world = await start_node()
     if earlier_owner != "no stream":
-        await quota_service(world).create(replace(create("s"), owner=earlier_owner))
-    quota_service(world).delete(Delete("s"))
-    quota_service(world).create(replace(create("s"), owner=OWNER, body=b"123456"))
-    too_large, fitting = (quota_service(world).append(append("s", body)) for body in (b"abcde", b"7890"))
+        await quota_service(world).submit(replace(create("s"), owner=earlier_owner))
+    quota_service(world).submit(Delete("s"))
+    quota_service(world).submit(replace(create("s"), owner=OWNER, body=b"123456"))
+    too_large, fitting = (quota_service(world).submit(append("s", body)) for body in (b"abcde", b"7890"))
     with pytest.raises(Overloaded, match="uses 6 of 10 bytes"):
         await too_large
     await fitting
@@ -143,9 +143,9 @@ async def test_quota_holds_for_append_while_create_is_in_flight(earlier_owner: s
 
 async def test_quota_holds_for_concurrent_writes_through_several_nodes() -> None:
     world = await start_node()
-    await quota_service(world).create(replace(create("s"), owner=OWNER))
-    writes = [quota_service(world).create(replace(create(path), owner=OWNER)) for path in "abc"]
-    writes += [quota_service(world).append(append("s", b"1234")) for _ in range(4)]
+    await quota_service(world).submit(replace(create("s"), owner=OWNER))
+    writes = [quota_service(world).submit(replace(create(path), owner=OWNER)) for path in "abc"]
+    writes += [quota_service(world).submit(append("s", b"1234")) for _ in range(4)]
     for write in writes:
         with contextlib.suppress(Overloaded):
             await write
@@ -155,35 +155,35 @@ async def test_quota_holds_for_concurrent_writes_through_several_nodes() -> None
 async def test_repeated_create_is_charged_if_stream_is_deleted_in_flight() -> None:
     world = await start_node()
     streams, command = quota_service(world), replace(create("s"), owner=OWNER)
-    await streams.create(command)
-    streams.delete(Delete("s"))
+    await streams.submit(command)
+    streams.submit(Delete("s"))
     with pytest.raises(Overloaded, match="storage quota exceeded"):
-        await streams.create(replace(command, body=b"more than ten bytes"))
+        await streams.submit(replace(command, body=b"more than ten bytes"))
 
 
 async def test_delete_in_flight_frees_quota_for_later_write() -> None:
     world = await start_node()
     streams = quota_service(world)
-    await streams.create(replace(create("old"), owner=OWNER, body=b"1234567890"))
-    streams.delete(Delete("old"))
-    await streams.create(replace(create("new"), owner=OWNER, body=b"abcdefghij"))
+    await streams.submit(replace(create("old"), owner=OWNER, body=b"1234567890"))
+    streams.submit(Delete("old"))
+    await streams.submit(replace(create("new"), owner=OWNER, body=b"abcdefghij"))
     assert await content(world, "new") == b"abcdefghij"
 
 
 async def test_changed_quota_applies_to_existing_stream() -> None:
     world = await start_node()
-    await quota_service(world).create(replace(create("s"), owner=OWNER))
+    await quota_service(world).submit(replace(create("s"), owner=OWNER))
     raised = quota_service(world, POLICY + "\n[limits]\nstored-bytes = 100\n")
-    assert isinstance(await raised.append(append("s", bytes(100))), Appended)
+    assert isinstance(await raised.submit(append("s", bytes(100))), Appended)
 
 
 async def test_producer_state_counts_toward_quota() -> None:
     world = await start_node()
     streams = quota_service(world, POLICY + "\n[limits]\nstored-bytes = 133\n")
-    await streams.create(replace(create("s"), owner=OWNER))
+    await streams.submit(replace(create("s"), owner=OWNER))
 
     async def produce(producer_id: str, seq: int) -> Appended:
-        outcome = await streams.append(replace(append("s"), producer=Producer(producer_id, 0, seq)))
+        outcome = await streams.submit(replace(append("s"), producer=Producer(producer_id, 0, seq)))
         assert isinstance(outcome, Appended)
         return outcome
 
@@ -193,7 +193,7 @@ async def test_producer_state_counts_toward_quota() -> None:
         await produce("c", 0)
     await produce("a", 1)
     assert (await produce("a", 1)).duplicate, "a retry needs no quota"
-    await streams.delete(Delete("s"))
+    await streams.submit(Delete("s"))
     assert world.driver.group.view.usage(OWNER) == OwnerUsage(0, 0)
 
 
@@ -232,9 +232,9 @@ async def test_in_flight_writes_count_toward_quota() -> None:
 async def test_write_over_quota_is_not_replicated() -> None:
     world = await start_node()
     streams, group = quota_service(world), world.driver.group
-    await streams.create(replace(create("s"), owner=OWNER, body=b"1234567890"))
+    await streams.submit(replace(create("s"), owner=OWNER, body=b"1234567890"))
     with mock.patch.object(type(group), "propose", side_effect=AssertionError("proposed")):
-        for write in (streams.append(append("s")), streams.create(replace(create("t"), owner=OWNER))):
+        for write in (streams.submit(append("s")), streams.submit(replace(create("t"), owner=OWNER))):
             with pytest.raises(Overloaded, match="uses 10 of 10 bytes"):
                 await write
 
@@ -242,16 +242,16 @@ async def test_write_over_quota_is_not_replicated() -> None:
 async def test_quota_freed_before_read_barrier_admits_writes_in_order() -> None:
     world = await start_node()
     streams = quota_service(world)
-    await streams.create(replace(create("old"), owner=OWNER, body=b"123456789"))
-    await streams.create(replace(create("s"), owner=OWNER))
+    await streams.submit(replace(create("old"), owner=OWNER, body=b"123456789"))
+    await streams.submit(replace(create("s"), owner=OWNER))
     caught_up = asyncio.Event()
 
     async def lagging_lookup(_: str) -> None:
         await caught_up.wait()
 
     with mock.patch.object(streams.expiry, "lookup", lagging_lookup):
-        writes = [streams.append(append("s", body)) for body in (b"too large", b"!")]
-        await quota_service(world).delete(Delete("old"))
+        writes = [streams.submit(append("s", body)) for body in (b"too large", b"!")]
+        await quota_service(world).submit(Delete("old"))
         caught_up.set()
         for write in writes:
             await write

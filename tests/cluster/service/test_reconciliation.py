@@ -44,11 +44,11 @@ class Scene:
     async def create(self, shard: int, name: str, body: bytes, source: str | None = None) -> str:
         path = self.deployment.path_on(shard, name)
         command = replace(create(path, fork=Fork(source, None, 0) if source else None), body=body)
-        assert isinstance(await self.owner(path).create(command), Created)
+        assert isinstance(await self.owner(path).submit(command), Created)
         return path
 
     async def delete(self, path: str) -> None:
-        assert isinstance(await self.owner(path).delete(Delete(path)), Deleted)
+        assert isinstance(await self.owner(path).submit(Delete(path)), Deleted)
 
     async def read(self, path: str) -> bytes:
         page = await self.owner(path).read(path, OffsetSentinel.START)
@@ -106,10 +106,10 @@ async def test_restores_lost_pins(recover_all: bool) -> None:
 async def test_keeps_source_until_every_shard_has_answered() -> None:
     async with running_scene() as scene:
         source = scene.deployment.path_on(0, "source")
-        await scene.owner(source).create(replace(create(source, ttl_s=5), body=b"a"))
+        await scene.owner(source).submit(replace(create(source, ttl_s=5), body=b"a"))
         survivor = scene.copy_store(0)
         fork = scene.deployment.path_on(2, "fork")
-        await scene.owner(fork).create(create(fork, ttl_s=3600, fork=Fork(source, None, 0)))
+        await scene.owner(fork).submit(create(fork, ttl_s=3600, fork=Fork(source, None, 0)))
         scene.deployment.cut(2)
         await scene.recover(0, survivor)
         await asyncio.sleep(4 * SETTLE_S)  # The source's TTL elapses.
@@ -165,12 +165,12 @@ async def test_lost_inherited_range_is_gone_even_if_new_data_replaces_it(is_sour
         empty = scene.copy_store(0)
         source = await scene.create(0, "source", b"a")
         survivor = empty if is_source_lost else scene.copy_store(0)
-        await scene.owner(source).append(append(source, b"lost"))
+        await scene.owner(source).submit(append(source, b"lost"))
         fork = await scene.create(1, "fork", b"own", source)
         await scene.recover(0, survivor)
         await asyncio.sleep(SETTLE_S)
         await scene.create(0, "source", b"a")
-        assert isinstance(await scene.owner(source).append(append(source, b"next")), Appended)
+        assert isinstance(await scene.owner(source).submit(append(source, b"next")), Appended)
         gone = await scene.owner(fork).read(fork, OffsetSentinel.START)
         assert isinstance(gone, OffsetGone)
         page = await scene.owner(fork).read(fork, gone.first)
@@ -188,11 +188,11 @@ async def test_new_offsets_are_above_those_that_a_lost_fork_inherited() -> None:
         path = await scene.create(1, "stream", b"")
         survivor = scene.copy_store(1)
         await scene.create(1, "fork", b"", await scene.create(0, "source", b"a"))
-        lost = await scene.owner(path).append(append(path))
+        lost = await scene.owner(path).submit(append(path))
         assert isinstance(lost, Appended)
         await scene.recover(1, survivor)
         await asyncio.sleep(SETTLE_S)
-        appended = await scene.owner(path).append(append(path))
+        appended = await scene.owner(path).submit(append(path))
         assert isinstance(appended, Appended)
         assert appended.next_offset.generation > lost.next_offset.generation
         assert isinstance(await scene.owner(path).read(path, lost.next_offset), OffsetGone)

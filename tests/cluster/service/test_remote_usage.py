@@ -23,7 +23,7 @@ RECONNECT_S = 30
 
 def create_on(deployment: Deployment, shard: int, body: bytes = b"", owner: str = OWNER) -> WriteFuture:
     command = replace(create(deployment.path_on(shard, owner.replace(" ", "-"))), owner=owner, body=body)
-    return deployment.shards[shard].router.create(command)
+    return deployment.shards[shard].router.submit(command)
 
 
 def path_on(deployment: Deployment, shard: int) -> str:
@@ -39,7 +39,7 @@ async def test_stream_quota_counts_all_shards() -> None:
             await create_on(deployment, 2)
         assert isinstance(await create_on(deployment, 1), Created), "a repeated PUT needs no quota"
         assert isinstance(await create_on(deployment, 2, owner="durable-streams other"), Created)
-        await deployment.shards[2].router.delete(Delete(path_on(deployment, 0)))
+        await deployment.shards[2].router.submit(Delete(path_on(deployment, 0)))
         await asyncio.sleep(EXCHANGE_S)
         assert isinstance(await create_on(deployment, 2), Created)
 
@@ -50,11 +50,11 @@ async def test_storage_quota_counts_all_shards() -> None:
         await create_on(deployment, 0, b"1234567")
         await create_on(deployment, 1)
         await asyncio.sleep(EXCHANGE_S)
-        assert isinstance(await router.append(append(path, b"890")), Appended)
+        assert isinstance(await router.submit(append(path, b"890")), Appended)
         with pytest.raises(OverQuota, match="10 of 10 bytes"):
-            await router.append(append(path))
+            await router.submit(append(path))
         with pytest.raises(OverQuota, match="10 of 10 bytes"):
-            await router.replace_metadata(ReplaceMetadata(path, '{"a":1}'))
+            await router.submit(ReplaceMetadata(path, '{"a":1}'))
 
 
 async def test_append_pipelined_after_create_counts_other_shards() -> None:
@@ -63,7 +63,7 @@ async def test_append_pipelined_after_create_counts_other_shards() -> None:
         await asyncio.sleep(EXCHANGE_S)
         create_on(deployment, 1)
         with pytest.raises(OverQuota):
-            await deployment.shards[1].router.append(append(path_on(deployment, 1), b"8901"))
+            await deployment.shards[1].router.submit(append(path_on(deployment, 1), b"8901"))
 
 
 async def test_last_report_applies_until_unreachable_shard_returns() -> None:
@@ -73,7 +73,7 @@ async def test_last_report_applies_until_unreachable_shard_returns() -> None:
         await asyncio.sleep(EXCHANGE_S)
         deployment.cut(0)
         await asyncio.sleep(RECONNECT_S)
-        await deployment.shards[0].local.delete(Delete(path_on(deployment, 0)))
+        await deployment.shards[0].local.submit(Delete(path_on(deployment, 0)))
         assert isinstance(await create_on(deployment, 1, b"890"), Created)
         await asyncio.sleep(EXCHANGE_S)
         assert remote_usage.of(OWNER) == OwnerUsage(1, 7)

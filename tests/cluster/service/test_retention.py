@@ -61,17 +61,17 @@ def count_records(world: World) -> int:
 
 async def test_prefix_policy_sets_default_ttl_and_size_limit() -> None:
     world = await with_policies("tmp/ ttl=60s max-bytes=10")
-    created = await world.streams.create(create("tmp/a"))
+    created = await world.streams.submit(create("tmp/a"))
     assert isinstance(created, Created)
     assert created.ttl_s == 60
-    repeated = await world.streams.create(create("tmp/a"))
+    repeated = await world.streams.submit(create("tmp/a"))
     assert isinstance(repeated, Created), "the request is identical"
-    explicit = await world.streams.create(create("tmp/b", ttl_s=5))
-    other = await world.streams.create(create("keep/a"))
+    explicit = await world.streams.submit(create("tmp/b", ttl_s=5))
+    other = await world.streams.submit(create("keep/a"))
     assert isinstance(explicit, Created)
     assert isinstance(other, Created)
     assert (explicit.ttl_s, other.ttl_s) == (5, None)
-    assert await world.streams.append(append("tmp/b", b"x" * 11)) == StreamFull(10)
+    assert await world.streams.submit(append("tmp/b", b"x" * 11)) == StreamFull(10)
     await asyncio.sleep(61)
     assert not await stream_exists(world, "tmp/a")
     assert await stream_exists(world, "keep/a")
@@ -79,10 +79,10 @@ async def test_prefix_policy_sets_default_ttl_and_size_limit() -> None:
 
 async def test_trims_by_size_and_reads_from_new_head() -> None:
     world = await with_policies("logs/ retain-bytes=100")
-    await world.streams.create(create("logs/a"))
+    await world.streams.submit(create("logs/a"))
     ends = []
     for number in range(30):
-        outcome = await world.streams.append(append("logs/a", b"%010d" % number))
+        outcome = await world.streams.submit(append("logs/a", b"%010d" % number))
         assert isinstance(outcome, Appended)
         ends.append(outcome.next_offset)
     await world.streams.retention.run_round()
@@ -99,11 +99,11 @@ async def test_trims_by_size_and_reads_from_new_head() -> None:
 async def test_scan_trims_streams_that_predate_the_policy() -> None:
     world = await start_node()
     for number in range(7):
-        await world.streams.create(create(f"logs/{number}"))
+        await world.streams.submit(create(f"logs/{number}"))
         for _ in range(4):
-            await world.streams.append(append(f"logs/{number}", b"0123456789"))
-    await world.streams.create(create("other"))
-    await world.streams.append(append("other", b"x" * 100))
+            await world.streams.submit(append(f"logs/{number}", b"0123456789"))
+    await world.streams.submit(create("other"))
+    await world.streams.submit(append("other", b"x" * 100))
     await with_policies("logs/ retain-bytes=10, logs/6 retain-bytes=20, absent/ retain-age=1s", world)
     original, scan.STREAMS_PER_ROUND = scan.STREAMS_PER_ROUND, 3
     try:
@@ -117,9 +117,9 @@ async def test_scan_trims_streams_that_predate_the_policy() -> None:
 
 async def test_trims_by_age() -> None:
     world = await with_policies("logs/ retain-age=60s")
-    await world.streams.create(create("logs/a"))
+    await world.streams.submit(create("logs/a"))
     for number in range(100):
-        await world.streams.append(append("logs/a", b"%02d" % number))
+        await world.streams.submit(append("logs/a", b"%02d" % number))
         await asyncio.sleep(1)
     await world.streams.retention.run_round()
     retained = await content(world, "logs/a")
@@ -136,8 +136,8 @@ def test_idle_node_trims_by_age_across_restarts() -> None:
     async def run_once() -> int:
         world = await with_policies("logs/ retain-age=60s", await start_node(kv))
         if await world.streams.head("logs/a") == NotFound():
-            await world.streams.create(create("logs/a"))
-            await world.streams.append(append("logs/a"))
+            await world.streams.submit(create("logs/a"))
+            await world.streams.submit(append("logs/a"))
         await asyncio.sleep(25)
         await world.streams.retention.run_round()
         await world.driver.drain()
@@ -169,10 +169,10 @@ class LookupCounter:
 async def test_age_search_uses_few_lookups_and_yields_after_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each lookup reads a whole append, which can be 16 MiB."""
     world = await with_policies("logs/ retain-age=100s")
-    await world.streams.create(create("logs/empty"))
-    await world.streams.create(create("logs/a"))
+    await world.streams.submit(create("logs/empty"))
+    await world.streams.submit(create("logs/a"))
     for number in range(64):
-        await world.streams.append(append("logs/a", b"%02d" % number))
+        await world.streams.submit(append("logs/a", b"%02d" % number))
         await asyncio.sleep(1)
     counter = LookupCounter(world, monkeypatch)
     for _ in range(10):
@@ -192,20 +192,20 @@ async def test_age_search_uses_few_lookups_and_yields_after_each(monkeypatch: py
 
 async def test_age_search_tolerates_concurrent_delete(monkeypatch: pytest.MonkeyPatch) -> None:
     world = await with_policies("logs/ retain-age=1s")
-    await world.streams.create(create("logs/a"))
+    await world.streams.submit(create("logs/a"))
     for number in range(64):
-        await world.streams.append(append("logs/a", b"%02d" % number))
+        await world.streams.submit(append("logs/a", b"%02d" % number))
     await asyncio.sleep(2)
     LookupCounter(world, monkeypatch)
     for iterations in range(8):
         trimming = asyncio.ensure_future(world.streams.retention.run_round())
         for _ in range(iterations):
             await asyncio.sleep(0)
-        await world.streams.delete(Delete("logs/a"))
+        await world.streams.submit(Delete("logs/a"))
         await trimming
-        await world.streams.create(create("logs/a"))
+        await world.streams.submit(create("logs/a"))
         for number in range(64):
-            await world.streams.append(append("logs/a", b"%02d" % number))
+            await world.streams.submit(append("logs/a", b"%02d" % number))
         await asyncio.sleep(2)
 
 
@@ -214,15 +214,15 @@ async def test_age_search_tolerates_concurrent_soft_delete() -> None:
     world = await with_policies("logs/ retain-age=1s")
     for iterations in range(8):
         path = f"logs/{iterations}"
-        await world.streams.create(create(path))
-        await world.streams.create(create(f"fork/{iterations}", fork=Fork(path, START, 0)))
+        await world.streams.submit(create(path))
+        await world.streams.submit(create(f"fork/{iterations}", fork=Fork(path, START, 0)))
         for number in range(64):
-            await world.streams.append(append(path, b"%02d" % number))
+            await world.streams.submit(append(path, b"%02d" % number))
         await asyncio.sleep(2)
         trimming = asyncio.ensure_future(world.streams.retention.run_round())
         for _ in range(iterations):
             await asyncio.sleep(0)
-        await world.streams.delete(Delete(path))
+        await world.streams.submit(Delete(path))
         await trimming
     assert count_records(world) == 0
 
@@ -230,20 +230,20 @@ async def test_age_search_tolerates_concurrent_soft_delete() -> None:
 async def test_queues_only_oversized_streams() -> None:
     world = await with_policies("logs/ retain-bytes=100")
     for number in range(20):
-        await world.streams.create(create(f"logs/{number}"))
-        await world.streams.append(append(f"logs/{number}", b"x" * 110))
-        await world.streams.append(append(f"logs/absent-{number}", b"x" * 110))
+        await world.streams.submit(create(f"logs/{number}"))
+        await world.streams.submit(append(f"logs/{number}", b"x" * 110))
+        await world.streams.submit(append(f"logs/absent-{number}", b"x" * 110))
     assert not world.streams.retention._trim_queue
-    await world.streams.append(append("logs/3", b"x"))
+    await world.streams.submit(append("logs/3", b"x"))
     assert list(world.streams.retention._trim_queue) == ["logs/3"]
 
 
 async def test_follower_queues_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower never trims, so it would never drain the queue."""
     world = await with_policies("logs/ retain-bytes=100")
-    await world.streams.create(create("logs/a"))
+    await world.streams.submit(create("logs/a"))
     for size in (110, 1):
-        await world.streams.append(append("logs/a", bytes(size)))
+        await world.streams.submit(append("logs/a", bytes(size)))
     assert world.streams.retention._trim_queue
     world.streams.retention._trim_queue.clear()
     monkeypatch.setattr(Replica, "is_active_leader", False)
@@ -254,26 +254,26 @@ async def test_follower_queues_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_trim_does_not_affect_recreated_stream() -> None:
     world = await with_policies("logs/ retain-bytes=10")
     for _ in range(2):
-        await world.streams.create(create("logs/a"))
+        await world.streams.submit(create("logs/a"))
         for _ in range(5):
-            await world.streams.append(append("logs/a", b"0123456789"))
+            await world.streams.submit(append("logs/a", b"0123456789"))
         trimming = asyncio.ensure_future(world.streams.retention.run_round())
-        deleting = asyncio.ensure_future(world.streams.delete(Delete("logs/a")))
-        creating = asyncio.ensure_future(world.streams.create(create("logs/a")))
+        deleting = asyncio.ensure_future(world.streams.submit(Delete("logs/a")))
+        creating = asyncio.ensure_future(world.streams.submit(create("logs/a")))
         await asyncio.gather(trimming, deleting, creating)
         assert await head_position(world, "logs/a") == 0
-        await world.streams.delete(Delete("logs/a"))
+        await world.streams.submit(Delete("logs/a"))
 
 
 async def test_retries_trim_after_overload() -> None:
     world = await with_policies(
         "logs/ retain-bytes=10", await start_node(limits=replace(Limits(), max_pending_proposals=1))
     )
-    await world.streams.create(create("logs/a"))
+    await world.streams.submit(create("logs/a"))
     for _ in range(5):
-        await world.streams.append(append("logs/a", b"0123456789"))
+        await world.streams.submit(append("logs/a", b"0123456789"))
     world.disk.hold = True
-    waiting = asyncio.ensure_future(world.streams.create(create("b")))
+    waiting = asyncio.ensure_future(world.streams.submit(create("b")))
     await asyncio.sleep(0)
     await world.streams.retention.run_round()
     world.disk.release()
@@ -294,9 +294,9 @@ async def test_does_nothing_without_retention_policy() -> None:
 async def test_list_is_sorted_and_omits_deleted_and_expired_streams() -> None:
     world = await start_node()
     for path in ("b", "a/2", "a", "a/10", "a.b", "ä", "z/x", "gone", "due"):
-        await world.streams.create(create(path, ttl_s=5 if path == "due" else None))
-    await world.streams.delete(Delete("gone"))
-    await world.streams.append(append("a/2", b"xy"))
+        await world.streams.submit(create(path, ttl_s=5 if path == "due" else None))
+    await world.streams.submit(Delete("gone"))
+    await world.streams.submit(append("a/2", b"xy"))
     await asyncio.sleep(6)
     all_streams = (await world.streams.list_streams("", "", 100)).streams
     assert [info.path for info in all_streams] == ["a", "a.b", "a/10", "a/2", "b", "z/x", "ä"]
@@ -322,7 +322,7 @@ async def test_list_is_sorted_and_omits_deleted_and_expired_streams() -> None:
 async def test_list_continues_past_many_expired_streams() -> None:
     world = await start_node()
     for number in range(350):
-        await world.streams.create(create(f"s/{number:04d}", ttl_s=5 if number < 330 else None))
+        await world.streams.submit(create(f"s/{number:04d}", ttl_s=5 if number < 330 else None))
     await asyncio.sleep(6)
     assert [info.path for info in (await world.streams.list_streams("s/", "", 10)).streams] == [
         f"s/{number:04d}" for number in range(330, 340)

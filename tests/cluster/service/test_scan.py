@@ -49,9 +49,9 @@ async def test_trimming_limits_in_flight_proposals() -> None:
         )
     )
     for number in range(STREAM_COUNT):
-        await world.streams.create(create(f"logs/{number}"))
+        await world.streams.submit(create(f"logs/{number}"))
         for _ in range(3):
-            await world.streams.append(append(f"logs/{number}", b"0123456789"))
+            await world.streams.submit(append(f"logs/{number}", b"0123456789"))
     spy = ProposalSpy(world)
     await world.streams.retention.run_round()
     assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)
@@ -60,10 +60,10 @@ async def test_trimming_limits_in_flight_proposals() -> None:
 async def test_expiry_limits_in_flight_proposals() -> None:
     world = await start_node()
     for number in range(STREAM_COUNT):
-        await world.streams.create(create(f"tmp/{number}", ttl_s=10))
-    await world.streams.create(create("gone", ttl_s=10))
+        await world.streams.submit(create(f"tmp/{number}", ttl_s=10))
+    await world.streams.submit(create("gone", ttl_s=10))
     await asyncio.sleep(11)
-    await world.streams.delete(Delete("gone"))
+    await world.streams.submit(Delete("gone"))
     spy = ProposalSpy(world)
     await background_tasks(world).expire_streams()
     assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)

@@ -47,7 +47,7 @@ class History:
         self.paths = ["0"]
 
     async def run(self, operations: list[str]) -> None:
-        await self.world.streams.create(replace(create("0"), content_type=self.content_type))
+        await self.world.streams.submit(replace(create("0"), content_type=self.content_type))
         for operation in ("append", *operations):
             path = self.paths[-1] if operation == "append" else self.rng.choice(self.paths[-2:])
             await getattr(self, operation)(path, await read_page(self.world, path, OffsetSentinel.START))
@@ -61,7 +61,7 @@ class History:
         for _ in range(self.rng.randint(1, 4)):
             messages = [wall_ms, *self.rng.choices(["a,b", {"c": [1, 2]}, 3], k=self.rng.randint(0, 3))]
             body = json.dumps(messages)[1:-1].encode()
-            futures.append(self.world.streams.append(Append(path, self.content_type, body, False, None, None)))
+            futures.append(self.world.streams.submit(Append(path, self.content_type, body, False, None, None)))
         assert all([isinstance(await future, Appended) for future in futures])
 
     async def fork(self, path: str, page: Page) -> None:
@@ -70,7 +70,7 @@ class History:
         sub_offset = self.rng.choice([0, 1, 2] if self.content_type == JSON else [0, 13, 14])
         fork = Fork(path, lookup(self.world, path)[1].offset_at(position), sub_offset)
         name = str(len(self.paths))
-        if isinstance(await self.world.streams.create(replace(create(name, fork=fork), content_type=None)), Created):
+        if isinstance(await self.world.streams.submit(replace(create(name, fork=fork), content_type=None)), Created):
             self.paths.append(name)
 
     async def trim(self, path: str, page: Page) -> None:
@@ -174,9 +174,9 @@ def test_bounded_reads_agree_with_forward_read(
 async def start_with_appends(count: int) -> World:
     """Return a node whose stream ``s`` has ``count`` records of one byte."""
     world = await start_node()
-    await world.streams.create(create("s"))
+    await world.streams.submit(create("s"))
     for number in range(count):
-        await world.streams.append(append("s", b"%d" % (number % 10)))
+        await world.streams.submit(append("s", b"%d" % (number % 10)))
     return world
 
 
@@ -214,9 +214,9 @@ def test_counting_yields_within_a_large_json_append() -> None:
 
 async def test_backward_page_does_not_count_an_append_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
     world = await start_node()
-    await world.streams.create(replace(create("s"), content_type=JSON))
+    await world.streams.submit(replace(create("s"), content_type=JSON))
     for body in (b"1", b"[2,3,4,5]"):
-        await world.streams.append(Append("s", JSON, body, False, None, None))
+        await world.streams.submit(Append("s", JSON, body, False, None, None))
     monkeypatch.delattr(seek.MessageCounter, "count")
     page = await read_page(world, "s", Tail(50, lookup(world, "s")[1].tail_offset), max_bytes=5)
     assert (page.bodies, page.at_start) == ([b"[2,3,4,5]"], False)
@@ -226,7 +226,7 @@ async def test_listed_size_of_a_fork_counts_the_inherited_prefix_as_compacted() 
     world = await start_with_appends(10)
     command = Compact("s", lookup(world, "s")[0].id, 0, (CompactedRecord(8, b"7", 0),), 8, base_prefix_id=0)
     await world.driver.group.propose(command, 0)
-    await world.streams.create(create("t", fork=Fork("s", None, 0)))
+    await world.streams.submit(create("t", fork=Fork("s", None, 0)))
     assert (await read_page(world, "t", OffsetSentinel.START)).content == b"789"
     assert [row.size_bytes for row in (await world.streams.list_streams("", "", 10)).streams] == [3, 3]
 

@@ -258,7 +258,7 @@ async def delete_all_streams(world: World) -> None:
     """Delete all streams, and assert that only the group's own state remains in the store."""
     for _ in (*STABLE_PATHS, *VOLATILE_PATHS):
         for path in (*STABLE_PATHS, *VOLATILE_PATHS):
-            await world.streams.delete(Delete(path))
+            await world.streams.submit(Delete(path))
     assert {key[:1] for key, _ in world.kv.scan(ColumnFamily.DATA, b"", b"\xff")} == {b"G", b"O"}
 
 

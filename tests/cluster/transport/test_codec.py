@@ -14,7 +14,6 @@ from durable_streams_cluster.replica.messages import (
     ReadIndexResponse,
     RejectReason,
 )
-from durable_streams_cluster.replica.proposals import estimate_size
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.streams.commands import (
     Append,
@@ -25,6 +24,7 @@ from durable_streams_cluster.streams.commands import (
     Delete,
     Fork,
     Producer,
+    estimate_size,
 )
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.transport import codec

@@ -116,7 +116,7 @@ class BackupWorkload(Client):
         tails: dict[str, str] = {}
         for path in filter(lambda path: path.startswith("jobs/"), paths):
             command = Append(path, JSON, b"0", False, None, None)
-            outcome = await client.retry_until_response(lambda streams: streams.append(command))  # noqa: B023
+            outcome = await client.retry_until_response(lambda streams: streams.submit(command))  # noqa: B023
             assert isinstance(outcome, Appended), outcome
             tails[path] = str(outcome.next_offset)
         _, subscription = await client.control("read", PULL_SUBSCRIPTION)

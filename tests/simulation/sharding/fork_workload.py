@@ -118,7 +118,7 @@ class ForkClient(Client):
 
     async def create(self) -> None:
         command = Create(self._pick_path(exists=False), TEXT, None, None, False, b"", None)
-        await self.execute(self.begin_op("create", command.path), lambda streams: streams.create(command))
+        await self.execute(self.begin_op("create", command.path), lambda streams: streams.submit(command))
         await self.append_to(command.path)
 
     async def fork(self) -> None:
@@ -126,7 +126,7 @@ class ForkClient(Client):
         offset = self._pick_offset(source) if self.random.random() < 0.5 else None
         command = Create(path, TEXT, None, None, False, b"", Fork(source, offset, 0))
         op = self.begin_op("create", path, source=source, at=str(offset or START))
-        outcome = await self.execute(op, lambda streams: streams.create(command))
+        outcome = await self.execute(op, lambda streams: streams.submit(command))
         if isinstance(outcome, Created) and not outcome.existed:
             self.world.coverage["fork across shards"] += self.world.cluster_of(source) != self.world.cluster_of(path)
             if offset not in (None, outcome.next_offset):
@@ -141,7 +141,7 @@ class ForkClient(Client):
         self.count += 1
         line = f"{self.name}-{self.count}".ljust(LINE_BYTES - 1).encode() + b"\n"
         op = self._ledger.appends[line] = self.begin_op("append", path)
-        outcome = await self.execute(op, lambda streams: streams.append(Append(path, TEXT, line, False, None, None)))
+        outcome = await self.execute(op, lambda streams: streams.submit(Append(path, TEXT, line, False, None, None)))
         if isinstance(outcome, Appended):
             self._ledger.add_offset(path, outcome.next_offset, line)
 
@@ -161,7 +161,7 @@ class ForkClient(Client):
 
     async def delete(self) -> None:
         path = self._pick_path(exists=True)
-        await self.execute(self.begin_op("delete", path), lambda streams: streams.delete(Delete(path)))
+        await self.execute(self.begin_op("delete", path), lambda streams: streams.submit(Delete(path)))
 
     async def read_all(self) -> None:
         for path in self._paths:
@@ -202,7 +202,7 @@ class ForkWorkload(Client):
         self.world.violations += self.ledger.check(self.world.history.ops)
         await asyncio.gather(
             *(
-                self.retry_until_response(lambda streams, path=path: streams.delete(Delete(path)))
+                self.retry_until_response(lambda streams, path=path: streams.submit(Delete(path)))
                 for path in self._paths
             )  # type: ignore[misc]
         )

@@ -34,7 +34,7 @@ class RoutingWorkload(Client):
     async def create(self) -> None:
         self.count += 1
         command = Create(f"listed/{self.count}", TEXT, None, None, False, b"", None)
-        await self.send_once(lambda streams: streams.create(command), self.pick_process())
+        await self.send_once(lambda streams: streams.submit(command), self.pick_process())
         self._existing.add(command.path)
 
     async def _list(self) -> None:
@@ -61,9 +61,9 @@ class RoutingWorkload(Client):
         local = process.streams
         request = self.random.choice(
             (
-                partial(local.create, Create(path, TEXT, None, None, False, b"", None)),
-                partial(local.append, Append(path, TEXT, b"misrouted\n", False, None, None)),
-                partial(local.delete, Delete(path)),
+                partial(local.submit, Create(path, TEXT, None, None, False, b"", None)),
+                partial(local.submit, Append(path, TEXT, b"misrouted\n", False, None, None)),
+                partial(local.submit, Delete(path)),
                 partial(local.read, path, OffsetSentinel.START),
                 partial(local.head, path),
             )

@@ -43,14 +43,14 @@ class Scenario:
         self._send = client.retry_until_response
 
     async def create(self, path: str, body: bytes) -> Any:
-        return await self._send(lambda streams: streams.create(Create(path, TEXT, None, None, False, body, None)))
+        return await self._send(lambda streams: streams.submit(Create(path, TEXT, None, None, False, body, None)))
 
     async def create_fork(self) -> Any:
         command = Create(self.fork, TEXT, None, None, False, b"", Fork(self.source, None, 0))
-        return await self._send(lambda streams: streams.create(command))
+        return await self._send(lambda streams: streams.submit(command))
 
     async def delete(self, path: str) -> None:
-        await self._send(lambda streams: streams.delete(Delete(path)))
+        await self._send(lambda streams: streams.submit(Delete(path)))
 
     async def read(self, path: str) -> Any:
         """Return the stream's content, or the rejection."""
@@ -190,7 +190,7 @@ def test_audit_keeps_pin_of_intent() -> None:
         await scenario.read(scenario.fork)
         follower, paused = scenario.fork_follower(), world.pause_after(ForkStep.PIN_ANSWERED)
         command = Create(scenario.fork, TEXT, None, None, False, b"", Fork(scenario.source, None, 0))
-        creation = follower.request(lambda: follower.router.create(command), 0.0, 0.0)
+        creation = follower.request(lambda: follower.router.submit(command), 0.0, 0.0)
         await paused
         await world.wait_until(lambda: world.coverage[f"fork step {ForkStep.AUDIT_APPLIED}"], 0.0, TIMEOUT_S)
         world.loop.resume(follower)
@@ -208,7 +208,7 @@ def test_lagging_replica_does_not_deny_fork_in_audit() -> None:
         assert leader.process is not None
         follower.node.disk.rejects_writes = True
         local, command = leader.process.streams, Create(scenario.fork, TEXT, None, None, False, b"", None)
-        await leader.process.request(lambda: local.create(command), 0.0, 0.0)
+        await leader.process.request(lambda: local.submit(command), 0.0, 0.0)
         ref = leader.process.driver.group.view.find(scenario.fork)
         assert ref is not None
         request = AuditRequest(ref, scenario.fork)
@@ -237,9 +237,9 @@ def test_read_that_races_deletion_of_fork_finds_no_stream(is_recreated: bool) ->
         await asyncio.sleep(0.3)
         reader.node.disk.rejects_writes = not is_recreated
         local, command = leader.process.streams, Create(scenario.fork, TEXT, None, None, False, b"", None)
-        await leader.process.request(lambda: local.delete(Delete(scenario.fork)), 0.0, 0.0)
+        await leader.process.request(lambda: local.submit(Delete(scenario.fork)), 0.0, 0.0)
         if is_recreated:
-            await leader.process.request(lambda: local.create(command), 0.0, 0.0)
+            await leader.process.request(lambda: local.submit(command), 0.0, 0.0)
         await asyncio.sleep(1.2)
         reader.node.disk.rejects_writes = False
         assert await read == NotFound()

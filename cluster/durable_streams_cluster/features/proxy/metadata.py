@@ -111,7 +111,7 @@ class ResponseMetadataStore:
                 body_path(response_id), BINARY_TYPE, None, expires_at_ms, False, b"", None, owner=owner, lease=LEASE
             ),
         )
-        for future in [self._streams.create(command) for command in commands]:
+        for future in [self._streams.submit(command) for command in commands]:
             result = await future
             if not isinstance(result, Created):
                 raise CreateRejectedError(type(result).__name__)
@@ -150,7 +150,7 @@ class ResponseMetadataStore:
             return
         payload = msgspec.json.encode(EndRecord(outcome))
         try:
-            await self._streams.append(Append(metadata_path(response_id), JSON_TYPE, payload, True, None, None))
+            await self._streams.submit(Append(metadata_path(response_id), JSON_TYPE, payload, True, None, None))
         except OverQuota:  # Closing a stream needs no quota.
             await self._close(metadata_path(response_id))
 
@@ -160,12 +160,12 @@ class ResponseMetadataStore:
         await self._close(body_path(response_id))
 
     async def _close(self, path: str) -> None:
-        await self._streams.append(Append(path, None, b"", True, None, None))
+        await self._streams.submit(Append(path, None, b"", True, None, None))
 
     async def delete(self, response_id: str) -> None:
         """Delete both streams of a response. Its recorder notices this and stops."""
         self._cache.pop(response_id, None)
-        for future in [self._streams.delete(Delete(path(response_id))) for path in (metadata_path, body_path)]:
+        for future in [self._streams.submit(Delete(path(response_id))) for path in (metadata_path, body_path)]:
             await future
 
     def _put_in_cache(self, response_id: str, metadata: ResponseMetadata) -> ResponseMetadata:

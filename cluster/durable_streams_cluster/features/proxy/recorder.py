@@ -173,7 +173,7 @@ class ResponseRecorder:
         append = Append(body_path(self._response_id), BINARY_TYPE, body, False, None, Producer("proxy", 0, self._seq))
         await self._wait_for_rate_limit(len(body))
         try:
-            result = await _retry(lambda: self._streams.append(append))
+            result = await _retry(lambda: self._streams.submit(append))
         except OverQuota:
             raise _StreamEndedError(ResponseOutcome.TOO_LARGE) from None
         if isinstance(result, StreamFull):
@@ -195,7 +195,7 @@ class ResponseRecorder:
             if self._next_heartbeat_s != due_s:  # An append has renewed the lease.
                 continue
             self._next_heartbeat_s = loop.time() + HEARTBEAT_INTERVAL_S
-            if not isinstance(await _retry(lambda: self._streams.renew_lease(heartbeat)), LeaseRenewed):
+            if not isinstance(await _retry(lambda: self._streams.submit(heartbeat)), LeaseRenewed):
                 self.stop(ResponseOutcome.ERROR)
                 return
 

@@ -351,7 +351,7 @@ class WakeDispatcher:
         event = schemas.encode_wake_event(subscription.id, path, lease.generation, self._clock.wall_ms())
         result: Outcome | BadRequest
         try:
-            result = await self._streams.append(Append(wake_stream, JSON, event, False, None, None))
+            result = await self._streams.submit(Append(wake_stream, JSON, event, False, None, None))
         except BadRequest as error:  # For example, the stream accepts only state change events.
             result = error
         self._wake_events["appended" if isinstance(result, Appended) else "rejected"] += 1

@@ -169,9 +169,9 @@ class SubscriptionService:
         for change in model.snapshot_records(definition, Lease(), await self._initial_links(definition.spec, owner)):
             if offset is None:
                 command = Create(log_path, JSON, None, None, False, encode(change), None, owner=owner)
-                outcome = await self._streams.create(command)
+                outcome = await self._streams.submit(command)
             else:
-                outcome = await self._streams.append(_append_command(log_path, change, offset, is_growth=True))
+                outcome = await self._streams.submit(_append_command(log_path, change, offset, is_growth=True))
             if not (isinstance(outcome, Appended) or (isinstance(outcome, Created) and not outcome.existed)):
                 return False
             offset = outcome.next_offset
@@ -205,7 +205,7 @@ class SubscriptionService:
 
         Later requests of its workers fail with ``SUBSCRIPTION_NOT_FOUND``.
         """
-        await self._streams.delete(ConditionalDelete(subscription.log_path, subscription.ref.id))
+        await self._streams.submit(ConditionalDelete(subscription.log_path, subscription.ref.id))
 
     async def link(self, name: str, paths: Sequence[str], owner: str | None, authorize: Authorize) -> None:
         """Link streams explicitly (PROTOCOL 6.4). A new link starts at the tail; an existing one keeps its cursor."""
@@ -497,7 +497,7 @@ class SubscriptionService:
                 )
                 command = _append_command(subscription.log_path, change, offset, write_id, is_growth=is_growth)
                 try:
-                    outcome = await self._streams.append(command)
+                    outcome = await self._streams.submit(command)
                 except OutcomeUnknown:
                     # The append may still commit, but only at this offset. Once the retry or any other append
                     # commits there, it no longer can.

@@ -210,5 +210,5 @@ class Keyring:
         return [self._keys_by_id.setdefault(key.id, key) for key in keys], page.next
 
     async def _append(self, path: str, keys: list[StoredKey], if_match: Offset | None) -> None:
-        await self._streams.create(Create(path, JSON, None, None, False, b"", None))
-        await self._streams.append(Append(path, JSON, b",".join(map(_encode, keys)), False, None, None, if_match))
+        await self._streams.submit(Create(path, JSON, None, None, False, b"", None))
+        await self._streams.submit(Append(path, JSON, b",".join(map(_encode, keys)), False, None, None, if_match))

@@ -94,7 +94,7 @@ class WakeStreamRegistry:
                 with self._group.supervisor.report_errors(AUDIT_TASK, shard=shard):
                     for start in range(0, len(markers), AUDIT_BATCH):
                         unused = await query(self._shards, shard, AUDIT, markers[start : start + AUDIT_BATCH])
-                        await asyncio.gather(*(self._streams.delete(Delete(self._path(marker))) for marker in unused))
+                        await asyncio.gather(*(self._streams.submit(Delete(self._path(marker))) for marker in unused))
 
     def _path(self, marker: _Marker) -> str:
         return f"{self._prefix}{quote(marker.subscription, safe='')}/{marker.log_id}/{marker.wake_stream}"
@@ -116,7 +116,7 @@ class WakeStreamRegistry:
 
     async def _serve_register(self, marker: _Marker) -> bool:
         command = Create(self._path(marker), DEFAULT_CONTENT_TYPE, None, None, False, b"", None)
-        return isinstance(await self._streams.create(command), Created)
+        return isinstance(await self._streams.submit(command), Created)
 
     async def _serve_audit(self, markers: list[_Marker]) -> list[_Marker]:
         await self._group.read_barrier()

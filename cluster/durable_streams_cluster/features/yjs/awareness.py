@@ -80,7 +80,7 @@ class AwarenessHandler:
             current_prefix = document.awareness_path(page.stream_id, "")
             marker_paths = [path for path in marker_paths if not path.startswith(current_prefix)]
         for path in marker_paths:
-            await self._streams.delete(Delete(path))
+            await self._streams.submit(Delete(path))
         return bool(marker_paths)
 
     async def _serve(self, request: Request, document: Document, principal: Principal) -> Response | None:
@@ -138,7 +138,7 @@ class AwarenessHandler:
     ) -> Response:
         if not await self._exists(marker_path, room):
             command = Create(marker_path, BINARY, None, None, False, b"", None, owner=principal.owner())
-            outcome = await self._streams.create(command)
+            outcome = await self._streams.submit(command)
             try:
                 has_deleted = await self._delete_if_orphaned(document, [marker_path])
             except ClusterError as error:
@@ -160,7 +160,7 @@ class AwarenessHandler:
         if not await self._exists(marker_path, room):
             return _not_found()
         self._rooms.clear(room)
-        await self._streams.delete(Delete(marker_path))
+        await self._streams.submit(Delete(marker_path))
         return Response(204, [*COMMON])
 
 

@@ -112,11 +112,11 @@ class YjsApi:
         command = requests.decode_create(
             document.log_path, create_headers, body, None, None, principal.owner(), self._limits
         )
-        return responses.from_outcome(await self._streams.create(command), request.origin + request.path)
+        return responses.from_outcome(await self._streams.submit(command), request.origin + request.path)
 
     async def _delete(self, request: Request, document: Document, _principal: Principal) -> Response:
         """Delete a document and then its awareness markers. A retry gets 404, but deletes the remaining markers."""
-        outcome = await self._streams.delete(requests.decode_delete(document.log_path, request.headers))
+        outcome = await self._streams.submit(requests.decode_delete(document.log_path, request.headers))
         try:
             await self._awareness.delete_orphaned_markers(document)
         except ClusterError as error:

@@ -132,7 +132,7 @@ class UpdateWriter:
         while True:
             last_stream_id = self._streams.last_stream_id(command.path)
             try:
-                outcome = await self._streams.append(command)
+                outcome = await self._streams.submit(command)
             except ClusterError as error:
                 if error.maybe_applied and unknown is None:
                     unknown = error

@@ -14,11 +14,13 @@ from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import POLICY, SIGNING_KEY, mint_token
 from tests.cluster.features.proxy.servers import CREATE_REQUEST, SECRET, FakeResponse, ProxyProcess, location_of
 from tests.support.asgi import format_response
+from tests.support.divert import divert
 from tests.support.virtual_time_node import WALL_START_MS, World, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -138,7 +140,7 @@ async def test_recording_survives_overload_with_long_retry_delay(monkeypatch: py
     proxy = make_process(world, upstream)
     url = await proxy.create_response()
     with monkeypatch.context() as patch:
-        patch.setattr(world.streams, "append", Mock(side_effect=Overloaded("busy", 60)))
+        patch.setattr(world.streams, "submit", divert(world.streams, Append, Mock(side_effect=Overloaded("busy", 60))))
         upstream.emit(b"all").end()
         await asyncio.sleep(1)
     await asyncio.sleep(2)

@@ -7,10 +7,11 @@ import pytest
 
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamTimeout
-from durable_streams_cluster.streams.commands import Append
+from durable_streams_cluster.streams.commands import Append, RenewLease
 from durable_streams_cluster.streams.outcomes import ProducerFenced
 from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess
 from tests.support.asgi import Exchange
+from tests.support.divert import divert
 from tests.support.virtual_time_node import World, settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -56,12 +57,12 @@ async def test_reports_each_outcome() -> None:
 async def test_rejected_append_ends_response_with_error() -> None:
     world = await start_leased_node()
     proxy = ProxyProcess(world, FakeResponse().emit(b"some"), FakeResponse().emit(b"all").end())
-    append = world.streams.append
+    append = world.streams.submit
 
     async def reject_data(command: Append) -> object:
         return ProducerFenced(1) if command.producer else await append(command)
 
-    world.streams.append = reject_data  # type: ignore[method-assign, assignment]
+    world.streams.submit = divert(world.streams, Append, reject_data)  # type: ignore[method-assign, assignment]
     for _ in range(2):
         url = await proxy.create_response()
         await asyncio.sleep(1)
@@ -125,7 +126,7 @@ async def test_records_exactly_once_despite_cluster_errors() -> None:
     upstream = FakeResponse()
     proxy = ProxyProcess(world, upstream)
     url = await proxy.create_response()
-    append, failures = world.streams.append, [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
+    append, failures = world.streams.submit, [Unavailable("no leader"), OutcomeUnknown("timed out"), None] * 9
 
     def flaky_append(command: Append) -> object:
         error = failures.pop() if failures else None
@@ -135,7 +136,7 @@ async def test_records_exactly_once_despite_cluster_errors() -> None:
                 return stored
         raise error
 
-    world.streams.append = flaky_append  # type: ignore[method-assign, assignment]
+    world.streams.submit = divert(world.streams, Append, flaky_append)  # type: ignore[method-assign, assignment]
     for index in range(8):
         upstream.emit(b"%d" % index)
         await asyncio.sleep(1)
@@ -151,7 +152,9 @@ async def test_recorder_stops_after_losing_lease(rest: list[bytes], monkeypatch:
     proxy, peer = ProxyProcess(world, upstream), ProxyProcess(world, seed=2)
     url = await proxy.create_response()
     with monkeypatch.context() as patch:
-        patch.setattr(world.streams, "renew_lease", Mock(side_effect=Unavailable("no leader")))
+        patch.setattr(
+            world.streams, "submit", divert(world.streams, RenewLease, Mock(side_effect=Unavailable("no leader")))
+        )
         await asyncio.sleep(DETECTION_TIMEOUT_S)
         assert outcome(await peer.request(f"GET {url}")) == (b"some", b"error", b"true")
         upstream.emit(*rest)

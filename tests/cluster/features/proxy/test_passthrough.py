@@ -7,8 +7,10 @@ import pytest
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.egress.client import UpstreamError
 from durable_streams_cluster.http_api.extensions import ResponseAborted
+from durable_streams_cluster.streams.commands import Create
 from tests.cluster.features.proxy.servers import SECRET, FakeResponse, ProxyProcess, location_of
 from tests.support import asgi
+from tests.support.divert import divert
 from tests.support.virtual_time_node import settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -82,7 +84,7 @@ async def test_forwards_responses_that_are_not_recorded() -> None:
     def reject(_: object) -> None:
         raise Unavailable("no leader")
 
-    world.streams.create = reject  # type: ignore[method-assign, assignment]
+    world.streams.submit = divert(world.streams, Create, reject)  # type: ignore[method-assign, assignment]
     live = await proxy.request(f"GET /x/model/a\n{AUTHORIZATION}")
     assert (live.status, live.body, live.header(b"location")) == (200, b"paid", None)
 

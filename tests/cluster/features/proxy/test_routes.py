@@ -8,6 +8,7 @@ import pytest
 
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.egress.client import UpstreamError, UpstreamTimeout
+from durable_streams_cluster.streams.commands import Create
 from tests.cluster.features.proxy.servers import (
     CREATE_REQUEST,
     SECRET,
@@ -18,6 +19,7 @@ from tests.cluster.features.proxy.servers import (
 )
 from tests.regression.http_helpers import sse_events
 from tests.support import asgi
+from tests.support.divert import divert
 from tests.support.virtual_time_node import WALL_START_MS, create, settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -153,7 +155,7 @@ async def test_storage_error_closes_upstream_response() -> None:
     def reject(_: object) -> Any:
         raise Unavailable("no leader")
 
-    world.streams.create = reject  # type: ignore[method-assign, assignment]
+    world.streams.submit = divert(world.streams, Create, reject)  # type: ignore[method-assign, assignment]
     created = await proxy.request(CREATE_REQUEST)
     assert asgi.format_response(created).startswith("502 STORAGE_ERROR: ")
     assert created.header(b"upstream-status") == b"502"
@@ -203,7 +205,7 @@ async def test_listing_hides_proxy_streams() -> None:
     world = await start_node()
     proxy = ProxyProcess(world, *[FakeResponse().end() for _ in range(3)])
     for path in ("__a", "__ds0", "b"):
-        await world.streams.create(create(path))
+        await world.streams.submit(create(path))
     for _ in range(3):
         await proxy.create_response()
     for limit in (1, 2, 10):

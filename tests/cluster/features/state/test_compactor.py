@@ -63,7 +63,7 @@ class StateWorld(World):
 async def running_compactor(policy: str = "rooms/ compact-state=2KiB") -> AsyncIterator[StateWorld]:
     world = StateWorld(policy)
     await world.driver.start(world.streams.expiry)
-    await world.streams.create(replace(create(PATH), content_type=JSON))
+    await world.streams.submit(replace(create(PATH), content_type=JSON))
     task = asyncio.ensure_future(world.compactor.queue.run())
     yield world
     task.cancel()
@@ -75,7 +75,7 @@ def json_append(body: bytes) -> Append:
 
 async def write(world: StateWorld, *events: Any) -> Offset:
     body = ",".join(map(json.dumps, events)).encode()
-    outcome = await world.streams.append(json_append(body))
+    outcome = await world.streams.submit(json_append(body))
     assert isinstance(outcome, Appended)
     return outcome.next_offset
 
@@ -296,7 +296,7 @@ HUGE_NUMBER = "1" * 5000
 async def test_unusual_messages_preserve_rows(unusual: str) -> None:
     async with running_compactor() as world:
         await fill(world)
-        assert isinstance(await world.streams.append(json_append(unusual.encode())), Appended)
+        assert isinstance(await world.streams.submit(json_append(unusual.encode())), Appended)
         await fill(world)
         page = await world.streams.read(PATH, OffsetSentinel.START)
         assert isinstance(page, Page)
@@ -331,7 +331,7 @@ async def test_fork_of_compacted_stream_can_be_read_and_trimmed(monkeypatch: pyt
         await fill(world)
         await compact(world)
         await fill(world)
-        await world.streams.create(replace(create("forks/1", fork=Fork(PATH, None, 0)), content_type=JSON))
+        await world.streams.submit(replace(create("forks/1", fork=Fork(PATH, None, 0)), content_type=JSON))
         monkeypatch.setattr(local, "FIRST_SLICE_RECORDS", 1)
         reading = asyncio.ensure_future(world.streams.read("forks/1", OffsetSentinel.START))
         await asyncio.sleep(0)
@@ -386,8 +386,8 @@ async def test_validation_policy_rejects_invalid_events(event: Any, message: str
             await write(world, valid_event, event)
         assert message in str(caught.value)
         assert (await world.streams.head(PATH)).next_offset == before  # type: ignore[union-attr]
-        await world.streams.create(create("rooms/text"))
-        assert isinstance(await world.streams.append(append("rooms/text", b"anything")), Appended)
+        await world.streams.submit(create("rooms/text"))
+        assert isinstance(await world.streams.submit(append("rooms/text", b"anything")), Appended)
 
 
 @pytest.mark.parametrize("is_valid", [True, False])
@@ -396,10 +396,10 @@ async def test_validation_of_large_append_delays_only_its_own_stream(is_valid: b
     large = b",".join([reset] * 20_000 + [reset if is_valid else b"1"])
     async with running_compactor("rooms/ validate-state-events=on") as world:
         results = list[object]()
-        large_write = world.streams.append(json_append(large))
+        large_write = world.streams.submit(json_append(large))
         large_write.add_done_callback(results.append)
-        later_write = world.streams.append(json_append(reset))
-        assert isinstance(await world.streams.create(create("rooms/other")), Created)
+        later_write = world.streams.submit(json_append(reset))
+        assert isinstance(await world.streams.submit(create("rooms/other")), Created)
         assert results == []
         outcome = await later_write
         assert isinstance(outcome, Appended)
@@ -411,29 +411,29 @@ async def test_validation_of_large_append_delays_only_its_own_stream(is_valid: b
 
 async def test_validation_policy_rejects_fork_of_unvalidated_stream() -> None:
     async with running_compactor("rooms/ validate-state-events=on") as world:
-        await world.streams.create(replace(create("other"), content_type=JSON, body=b"1"))
+        await world.streams.submit(replace(create("other"), content_type=JSON, body=b"1"))
         fork = replace(create("rooms/fork"), content_type=None)
         with pytest.raises(BadRequest, match="validate-state-events"):
-            await world.streams.create(replace(fork, fork=Fork("other", None, 0)))
-        assert isinstance(await world.streams.create(replace(fork, fork=Fork(PATH, None, 0))), Created)
+            await world.streams.submit(replace(fork, fork=Fork("other", None, 0)))
+        assert isinstance(await world.streams.submit(replace(fork, fork=Fork(PATH, None, 0))), Created)
 
 
 async def test_tolerates_concurrent_fork_and_delete() -> None:
     async with running_compactor() as world:
         for iterations in (0, 1, 2, 3, 5, 8, 12, 20, 40):
             path = f"rooms/{iterations + 2}"
-            await world.streams.create(replace(create(path), content_type=JSON))
+            await world.streams.submit(replace(create(path), content_type=JSON))
             for number in range(60):
                 event = json.dumps(build_change("upsert", "t", f"{number % 3}", "x" * 3_000)).encode()
-                await world.streams.append(replace(append(path, event), content_type=JSON))
+                await world.streams.submit(replace(append(path, event), content_type=JSON))
             await asyncio.sleep(61)
             compacting = asyncio.ensure_future(world.compact_due_streams())
             for _ in range(iterations):
                 await asyncio.sleep(0)
-            await world.streams.create(
+            await world.streams.submit(
                 replace(create(f"fork/{iterations}"), content_type=None, fork=Fork(path, START, 0))
             )
-            await world.streams.delete(Delete(path))
+            await world.streams.submit(Delete(path))
             await compacting
         assert ("state-compaction", "failed") not in world.metrics.background_task_errors
 

@@ -114,9 +114,9 @@ class SubscriptionNode:
 
     async def write(self, path: str, *messages: int) -> None:
         """Create the stream if necessary, and append each message separately."""
-        await self.streams.create(Create(path, JSON, None, None, False, b"", None))
+        await self.streams.submit(Create(path, JSON, None, None, False, b"", None))
         for message in messages:
-            await self.streams.append(Append(path, JSON, b"%d" % message, False, None, None))
+            await self.streams.submit(Append(path, JSON, b"%d" % message, False, None, None))
 
     async def wake_events(self, path: str = "wake") -> list[Any]:
         page = await self.streams.read(path, OffsetSentinel.START)

@@ -20,6 +20,7 @@ from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.streams.commands import Append, Delete
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import SIGNING_KEY, mint_token
@@ -32,6 +33,7 @@ from tests.cluster.features.subscriptions.harness import (
 )
 from tests.cluster.grpc_api.test_auth import fail_fetch
 from tests.support.asgi import Exchange
+from tests.support.divert import divert
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World, start_node
 
@@ -269,27 +271,27 @@ async def test_subscriptions_count_against_the_stream_quota() -> None:
 @pytest.mark.parametrize(
     ("write", "method", "path", "body"),
     [
-        ("delete", "DELETE", "sub", None),
-        ("append", "POST", "sub/streams", {"streams": ["a/2"]}),
-        ("append", "DELETE", "sub/streams/a/1", None),
+        (Delete, "DELETE", "sub", None),
+        (Append, "POST", "sub/streams", {"streams": ["a/2"]}),
+        (Append, "DELETE", "sub/streams/a/1", None),
     ],
 )
 async def test_change_in_flight_spares_subscription_recreated_by_other_tenant(
-    write: str, method: str, path: str, body: object
+    write: type, method: str, path: str, body: object
 ) -> None:
     async with secure_node() as node:
         spec = pull_spec(streams=["a/1"])
         assert (await node.send("eve", "PUT", body=spec))[0] == 201
-        submit = getattr(node.world.streams, write)
+        submit = node.world.streams.submit
 
         async def submit_after_recreation(command: object) -> object:
-            delattr(node.world.streams, write)
+            del node.world.streams.submit
             assert (await node.send("eve", "DELETE"))[0] == 204
             assert (await node.send("ada", "PUT", body=spec))[0] == 201
             return await submit(command)
 
-        setattr(node.world.streams, write, submit_after_recreation)
-        assert (await node.send("eve", method, path, body))[0] == (204 if write == "delete" else 403)
+        node.world.streams.submit = divert(node.world.streams, write, submit_after_recreation)
+        assert (await node.send("eve", method, path, body))[0] == (204 if write is Delete else 403)
         status, subscription = await node.send("ada", "GET")
         assert status == 200
         assert [stream["path"] for stream in subscription["streams"]] == ["a/1"]

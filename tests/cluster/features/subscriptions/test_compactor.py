@@ -47,7 +47,7 @@ async def test_busy_log_stays_small_and_replays_to_same_state(
             await node.write(f"a/{number % 20}", number)
             await node.ack(await node.claim())
             if number == 50:
-                await node.world.streams.delete(Delete("a/7"))
+                await node.world.streams.submit(Delete("a/7"))
         await asyncio.sleep(1)
         log = log_meta(node)
         assert log.compacted_prefix is not None

@@ -20,6 +20,7 @@ from tests.cluster.features.subscriptions.harness import (
     subscription_node,
     webhook_spec,
 )
+from tests.support.divert import divert
 from tests.support.metrics import scrape
 
 pytestmark = pytest.mark.loop("virtual")
@@ -59,8 +60,8 @@ async def test_final_message_of_writer_lease_wakes_subscription_but_heartbeat_do
         node.tasks.append(asyncio.ensure_future(streams.leases.run()))
         await node.write("a/chat")
         await node.request("create", body=webhook_spec())
-        await streams.renew_lease(RenewLease("a/chat", holder, 2_000, b"1", "application/json"))
-        await streams.renew_lease(RenewLease("a/chat", holder))
+        await streams.submit(RenewLease("a/chat", holder, 2_000, b"1", "application/json"))
+        await streams.submit(RenewLease("a/chat", holder))
         await asyncio.sleep(1)
         assert node.deliveries == []
         await asyncio.sleep(5)
@@ -323,7 +324,7 @@ async def test_claim_resolves_unknown_append_outcome(monkeypatch: pytest.MonkeyP
         await node.request("create", body=pull_spec())
         await node.write("a/1", 1)
         await asyncio.sleep(0.5)
-        append, lost = node.world.streams.append, list[ClusterError]()
+        append, lost = node.world.streams.submit, list[ClusterError]()
 
         class AmbiguousAppend:
             def __init__(self, command: Append) -> None:
@@ -335,7 +336,11 @@ async def test_claim_resolves_unknown_append_outcome(monkeypatch: pytest.MonkeyP
                 raise lost[-1]
 
         monkeypatch.setattr(
-            node.world.streams, "append", lambda command: AmbiguousAppend(command) if not lost else append(command)
+            node.world.streams,
+            "submit",
+            divert(
+                node.world.streams, Append, lambda command: AmbiguousAppend(command) if not lost else append(command)
+            ),
         )
         grant = await node.claim()
         assert len(lost) == 1
@@ -374,7 +379,7 @@ async def test_rejected_wake_event_marks_subscription_failed(monkeypatch: pytest
     async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=pull_spec())
-        append, rejected = node.world.streams.append, list[str]()
+        append, rejected = node.world.streams.submit, list[str]()
 
         def reject_wake_events(command: Append) -> Any:
             if command.path == "wake":
@@ -382,7 +387,7 @@ async def test_rejected_wake_event_marks_subscription_failed(monkeypatch: pytest
                 raise BadRequest("message", "is not a change event")
             return append(command)
 
-        monkeypatch.setattr(node.world.streams, "append", reject_wake_events)
+        monkeypatch.setattr(node.world.streams, "submit", divert(node.world.streams, Append, reject_wake_events))
         await node.write("a/1", 1)
         await asyncio.sleep(100)
         assert 3 < len(rejected) < 12, "retries back off"
@@ -413,7 +418,7 @@ async def test_retries_rejected_write(spec: dict[str, Any], monkeypatch: pytest.
     async with subscription_node() as node:
         await node.write("wake")
         await node.request("create", body=spec)
-        append, rejected = node.world.streams.append, list[str]()
+        append, rejected = node.world.streams.submit, list[str]()
 
         def append_when_overloaded(command: Append) -> Any:
             if command.path != "a/1" and len(rejected) < 4:
@@ -421,7 +426,7 @@ async def test_retries_rejected_write(spec: dict[str, Any], monkeypatch: pytest.
                 raise Overloaded("too many writes in flight")
             return append(command)
 
-        monkeypatch.setattr(node.world.streams, "append", append_when_overloaded)
+        monkeypatch.setattr(node.world.streams, "submit", divert(node.world.streams, Append, append_when_overloaded))
         await node.write("a/1", 1)
         await asyncio.sleep(10)
         assert len(rejected) == 4

@@ -11,7 +11,7 @@ from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.features.subscriptions import handlers, service
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.patterns import Pattern
-from durable_streams_cluster.streams.commands import Delete, Trim
+from durable_streams_cluster.streams.commands import Append, Create, Delete, Trim
 from tests.cluster.features.subscriptions.harness import (
     BASE_URL,
     make_request,
@@ -19,6 +19,7 @@ from tests.cluster.features.subscriptions.harness import (
     subscription_node,
     webhook_spec,
 )
+from tests.support.divert import divert
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -58,8 +59,8 @@ async def test_failure_after_write_is_unknown_outcome(operation: str, monkeypatc
         streams = node.world.streams
         if operation == "link":
             await node.request("create", body=pull_spec())
-        method = "create" if operation == "create" else "append"
-        write = getattr(streams, method)
+        command_type = Create if operation == "create" else Append
+        write = streams.submit
 
         async def fail(_: str) -> None:
             raise Unavailable("no leader; nothing was stored")
@@ -71,7 +72,7 @@ async def test_failure_after_write_is_unknown_outcome(operation: str, monkeypatc
                 raise OutcomeUnknown("no response from the leader")
             return outcome
 
-        monkeypatch.setattr(streams, method, write_then_lose_leader)
+        monkeypatch.setattr(streams, "submit", divert(streams, command_type, write_then_lose_leader))
         with pytest.raises(OutcomeUnknown):
             await node.request(operation, body=pull_spec() if operation == "create" else {"streams": ["x"]})
 
@@ -110,7 +111,7 @@ async def test_recreated_stream_starts_unacknowledged() -> None:
         await node.write("a/1", 1, 2, 3)
         old_grant = await node.claim()
         await node.ack(old_grant)
-        await node.world.streams.delete(Delete("a/1"))
+        await node.world.streams.submit(Delete("a/1"))
         assert await node.acked_offsets() == {}
         await node.write("a/1", 4)
         grant = await node.claim()
@@ -335,7 +336,7 @@ async def test_done_response_does_not_affect_recreated_stream() -> None:
     async with subscription_node() as node:
 
         async def recreate_stream_then_respond(payload: dict[str, object]) -> WebhookResponse:
-            await node.world.streams.delete(Delete("a/1"))
+            await node.world.streams.submit(Delete("a/1"))
             await node.write("a/1", 2)
             acks = [{"stream": "a/1", "offset": await node.tail("a/1")}]
             await node.ack(payload, acks=acks, done=False)
@@ -347,7 +348,7 @@ async def test_done_response_does_not_affect_recreated_stream() -> None:
         await asyncio.sleep(1)
         assert (await node.acked_offsets())["a/1"] == await node.tail("a/1")
         assert len(node.deliveries) == 1
-        await node.world.streams.delete(Delete("a/1"))
+        await node.world.streams.submit(Delete("a/1"))
         await asyncio.sleep(0.1)
         assert node.index.by_name["sub"].links == {}, "the link of a deleted stream is dropped"
 

@@ -166,7 +166,7 @@ async def test_recreated_stream_starts_unacknowledged() -> None:
         path = cluster.paths[0]
         await cluster.write(path, 1, 2)
         await cluster.process()
-        await cluster.nodes[0].streams.delete(Delete(path))
+        await cluster.nodes[0].streams.submit(Delete(path))
         await cluster.assert_idle()
         assert not cluster.subscription.links
         await cluster.write(path, 3)
@@ -250,7 +250,7 @@ async def test_rescans_after_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
         await cluster.subscribe()
         paths = [cluster.deployment.path_on(0, f"a/{number}") for number in range(20)]
         streams = cluster.nodes[0].streams
-        await asyncio.gather(*(streams.create(Create(path, JSON, None, None, False, b"1", None)) for path in paths))
+        await asyncio.gather(*(streams.submit(Create(path, JSON, None, None, False, b"1", None)) for path in paths))
         await asyncio.sleep(RECONNECT_S)
         assert sorted(cluster.subscription.pending) == sorted(paths)
 
@@ -313,7 +313,7 @@ async def test_cursor_from_after_a_restored_checkpoint_skips_no_new_data() -> No
         # The cursor of a lost stream that had the same ID: its generation precedes the restore.
         link = cluster.subscription.links[path]
         change = Change(links={path: replace(link, acked=1000, generation=link.generation - 1)})
-        await cluster.nodes[HOME].streams.append(
+        await cluster.nodes[HOME].streams.submit(
             Append(LOG_PREFIX + cluster.name, JSON, encode(change), False, None, None)
         )
         await cluster.restart(HOME)

@@ -1,12 +1,13 @@
 """Awareness markers under requests that race with the deletion of their document."""
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
 from durable_streams_cluster.features.yjs.paths import LOG_PREFIX
+from durable_streams_cluster.streams.commands import Create, Delete
 from tests.cluster.features.yjs.test_auth import DOC, AuthenticatedYjsApp
+from tests.support.divert import divert
 from tests.support.virtual_time_node import start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -27,12 +28,12 @@ class RacingApp(AuthenticatedYjsApp):
             if "/." in info.path
         ]
 
-    def interleave(self, method: str, *, before: tuple[str, ...] = (), after: tuple[str, ...] = ()) -> None:
-        """Send requests before and after the next call of a stream service method."""
-        original: Callable[[Any], Awaitable[object]] = getattr(self.world.streams, method)
+    def interleave(self, command_type: type, *, before: tuple[str, ...] = (), after: tuple[str, ...] = ()) -> None:
+        """Send requests before and after the next command of a type."""
+        original = self.world.streams.submit
 
         async def call(command: Any) -> object:
-            setattr(self.world.streams, method, original)
+            self.world.streams.submit = original
             for request in before:
                 assert await self.status(request) in (201, 204)
             result = await original(command)
@@ -40,14 +41,14 @@ class RacingApp(AuthenticatedYjsApp):
                 assert await self.status(request) in (201, 204)
             return result
 
-        setattr(self.world.streams, method, call)
+        self.world.streams.submit = divert(self.world.streams, command_type, call)
 
 
 @pytest.mark.parametrize("race", [(f"DELETE {DOC}",), (f"DELETE {DOC}", f"PUT {DOC}")], ids=["deleted", "recreated"])
 async def test_put_leaves_no_marker_if_document_is_deleted_first(race: tuple[str, ...]) -> None:
     app = RacingApp(await start_node())
     await app.status(f"PUT {DOC}")
-    app.interleave("create", before=race)
+    app.interleave(Create, before=race)
     status = await app.status(f"PUT {AWARENESS}")
     assert (status, await app.markers()) == (404, [])
 
@@ -55,7 +56,7 @@ async def test_put_leaves_no_marker_if_document_is_deleted_first(race: tuple[str
 async def test_delete_removes_marker_that_is_created_meanwhile() -> None:
     app = RacingApp(await start_node())
     await app.status(f"PUT {DOC}")
-    app.interleave("delete", before=(f"PUT {AWARENESS}",))
+    app.interleave(Delete, before=(f"PUT {AWARENESS}",))
     assert await app.status(f"DELETE {DOC}") == 204
     assert await app.markers() == []
 
@@ -63,6 +64,6 @@ async def test_delete_removes_marker_that_is_created_meanwhile() -> None:
 async def test_delete_keeps_marker_of_recreated_document() -> None:
     app = RacingApp(await start_node())
     await app.status(f"PUT {DOC}")
-    app.interleave("delete", after=(f"PUT {DOC}", f"PUT {AWARENESS}"))
+    app.interleave(Delete, after=(f"PUT {DOC}", f"PUT {AWARENESS}"))
     assert await app.status(f"DELETE {DOC}") == 204
     assert await app.status(f"HEAD {AWARENESS}") == 200

@@ -43,7 +43,7 @@ class DocumentWorld:
         self._random = Random(1)
 
     async def create(self, path: str = PATH) -> None:
-        await self.world.streams.create(Create(path, BINARY, None, None, False, b"", None))
+        await self.world.streams.submit(Create(path, BINARY, None, None, False, b"", None))
 
     async def write(self, size: int, chunk_size: int = 50) -> None:
         """Write about ``size`` bytes of updates, each of which inserts ``chunk_size`` characters."""
@@ -53,7 +53,7 @@ class DocumentWorld:
             size -= len(self._updates[-1])
 
     async def append(self, body: bytes, path: str = PATH) -> None:
-        await self.world.streams.append(Append(path, BINARY, body, False, None, None))
+        await self.world.streams.submit(Append(path, BINARY, body, False, None, None))
 
     async def read(self) -> Page:
         page = await self.world.streams.read(PATH, OffsetSentinel.START)
@@ -262,7 +262,7 @@ async def test_recreated_document_does_not_inherit_merged_updates() -> None:
         merge = world.merger.merge
 
         async def recreate_then_merge(updates: bytes) -> list[bytes]:
-            await world.world.streams.delete(Delete(PATH))
+            await world.world.streams.submit(Delete(PATH))
             await world.create()
             return await merge(updates)
 

@@ -34,7 +34,7 @@ class FlakyStreamService:
     def last_stream_id(self, _path: str) -> int:
         return 1
 
-    async def append(self, command: Append) -> Any:
+    async def submit(self, command: Append) -> Any:
         self._failures_left -= 1
         if self._failures_left >= 0:
             raise self._error

@@ -1,0 +1,90 @@
+"""Every command has properties, and only write commands can be submitted."""
+
+from typing import Any, get_args
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.grpc_api.codec import PathValidator
+from durable_streams_cluster.grpc_api.link_guard import LinkGuard
+from durable_streams_cluster.routing.messages import Write, encode
+from durable_streams_cluster.streams import commands
+from durable_streams_cluster.streams.commands import (
+    COMMAND_PROPERTIES,
+    Command,
+    Delete,
+    InternalCommand,
+    WriteCommand,
+    estimate_size,
+)
+from durable_streams_cluster.streams.outcomes import Appended
+from durable_streams_cluster.telemetry.metrics import Metrics
+from tests.cluster.routing.link_fixture import running_link
+from tests.cluster.storage.test_codecs import COMMANDS
+from tests.support.virtual_time_node import append, create, settle, stream_exists
+
+pytestmark = pytest.mark.loop("virtual")
+
+
+class DeleteWithoutRow(Delete, frozen=True, array_like=True, tag=999):
+    """A command whose base class has a row."""
+
+
+NOT_SUBMITTABLE = [DeleteWithoutRow("s"), *(command for command in COMMANDS if isinstance(command, InternalCommand))]
+
+
+def make_guard(streams: Mock) -> LinkGuard:
+    return LinkGuard(streams, PathValidator(Limits()), Limits(), Metrics())
+
+
+def test_every_command_has_a_row() -> None:
+    structs = [value for value in vars(commands).values() if isinstance(value, type(msgspec.Struct))]
+    tagged = {struct for struct in structs if isinstance(struct.__struct_config__.tag, int)}
+    assert tagged == set(get_args(Command)) == set(COMMAND_PROPERTIES)
+
+
+@pytest.mark.parametrize("command", COMMANDS, ids=lambda command: type(command).__name__)
+def test_row_agrees_with_its_command(command: Any) -> None:
+    properties, fields = COMMAND_PROPERTIES[type(command)], command.__struct_fields__
+    assert properties.needs_quota == ("quota" in fields) == ("quota" in properties.node_only_fields)
+    variable_bytes = properties.payload_bytes(command) + properties.other_bytes(command)
+    assert estimate_size(command) == 1024 + 4 * len(command.path) + variable_bytes
+
+
+async def test_services_reject_internal_and_unknown_commands() -> None:
+    async with running_link() as link:
+        unguarded = Mock()
+        for streams in (link.world.streams, link.client, make_guard(unguarded)):
+            for command in NOT_SUBMITTABLE:
+                with pytest.raises(BadRequest, match="must be a write command"):
+                    streams.submit(command)
+        unguarded.submit.assert_not_called()
+        assert isinstance(await link.client.submit(append("s")), Appended)
+
+
+@pytest.mark.parametrize("command", NOT_SUBMITTABLE, ids=lambda command: type(command).__name__)
+async def test_server_closes_link_that_carries_internal_or_unknown_command(command: Any) -> None:
+    async with running_link() as link:
+        admitted_writes, client_link = link.world.driver.admission.admitted_writes, link.client._link
+        client_link.send(encode(Write(1000, command)), "s")
+        await settle()
+        assert client_link.close_reason is not None
+        assert link.world.driver.admission.admitted_writes == admitted_writes
+        assert await stream_exists(link.world, "s")
+
+
+@pytest.mark.parametrize(
+    "valid", [create("s"), append("s"), commands.RenewLease("s"), commands.ReplaceMetadata("s", "{}")]
+)
+def test_guard_rejects_each_node_only_field(valid: WriteCommand) -> None:
+    streams = Mock()
+    make_guard(streams).submit(valid)
+    for field in COMMAND_PROPERTIES[type(valid)].node_only_fields:
+        value = True if getattr(valid, field) is False else 0
+        with pytest.raises(BadRequest, match="only a node may set"):
+            make_guard(streams).submit(replace(valid, **{field: value}))
+    streams.submit.assert_called_once_with(valid)
