@@ -166,7 +166,7 @@ class Worker:
         headers = {"content-type": stream.content_type} | ({"stream-closed": "true"} if closes else {})
         response = await self._execute(op, stream, "PUT", headers)
         if op.outcome == "acked":
-            self.pool.streams.submit(stream)
+            self.pool.streams.append(stream)
             if response.status != 201:
                 self.violations.append(f"creating a new stream returned {response.status}")
 
@@ -216,7 +216,7 @@ class Worker:
             }
             await self._execute(op, fork, "PUT", headers)
             if op.outcome == "acked":
-                self.pool.streams.submit(fork)
+                self.pool.streams.append(fork)
 
     async def _delete(self) -> None:
         shared = [candidate for candidate in self.pool.existing_streams() if candidate.owner is None]
