@@ -28,7 +28,7 @@ from tests.regression.http_helpers import (
     stream_url,
     summarize,
 )
-from tests.support.virtual_time_node import background_tasks, settle, start_node
+from tests.support.virtual_time_node import settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -216,7 +216,7 @@ async def test_ttl_of_any_size_is_honored_or_rejected(seconds: int) -> None:
     is_accepted = seconds <= MAX_TTL_S
     assert (await put(world, "s", "x", f"stream-ttl: {seconds}")).status == (201 if is_accepted else 400)
     world = await start_node(world.kv)
-    await background_tasks(world).expire_streams()
+    await world.services.background.expire_streams()
     await asyncio.sleep(min(0.9 * seconds, 1_000))
     assert (await get(world, "s")).status == (200 if is_accepted and seconds else 404)
 

@@ -29,7 +29,7 @@ from tests.regression.http_helpers import (
 )
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, background_tasks, settle, simulate, start_node
+from tests.support.virtual_time_node import World, settle, simulate, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -127,7 +127,7 @@ async def test_drain_or_disconnect_between_read_and_wait_is_not_lost(event: str,
     if event == "drain":
         assert exchange.status == (204 if live == "long-poll" else 200)
         assert exchange.ended
-    assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
+    assert not any(world.metrics.live_readers.values())
     assert not world.streams.watches.paths
 
 
@@ -170,7 +170,7 @@ async def test_expiry_wakes_waiting_readers(expiry_header: str) -> None:
     world = await start_node(limits=replace(Limits(), long_poll_timeout_s=3000, sse_lifetime_s=3000))
     await put(world, "s", "one", expiry_header)
     poll, stream = await long_poll(world, "s"), await sse(world, "s")
-    tasks = background_tasks(world)
+    tasks = world.services.background
     await asyncio.sleep(9.5)
     await tasks.expire_streams()
     assert not poll.done

@@ -184,8 +184,8 @@ async def terminate(faults: FaultInjector) -> None:
         await asyncio.sleep(faults.random.uniform(0.0, 0.1))
         if node.process is not process:
             return
-    with contextlib.suppress(BrokenConnection, TimeoutError):
-        await asyncio.wait_for(process.request(process.stop, 0.0, 0.0), timeout=12)
+    with contextlib.suppress(BrokenConnection):
+        await asyncio.shield(process.terminate())
     if node.process is process:
         faults.cluster.crash(node)
         await faults.undo_after(faults.random.uniform(0.05, 1), lambda: faults.cluster.start(node))

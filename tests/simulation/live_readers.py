@@ -52,7 +52,7 @@ class LiveReader:
         deadline_s = self.world.loop.now_s + CONNECTION_S
         may_have_data, woken = True, False
         with streams.watch(self.path) as watch:
-            while not self.done and self.world.loop.now_s < deadline_s and not process.draining:
+            while not self.done and self.world.loop.now_s < deadline_s and not process.core.grpc_handlers.draining:
                 start = parse(self.offset) if self.offset != START else OffsetSentinel.START
                 page = await streams.read(self.path, start, linearizable=not woken)
                 if not isinstance(page, Page):
@@ -87,7 +87,7 @@ class LiveReader:
                 buffer.extend(message["body"])
                 self._parse_events(buffer)
 
-        await process.app({**scope, "headers": [], "client": (self.name, 1)}, receive, send)
+        await process.http({**scope, "headers": [], "client": (self.name, 1)}, receive, send)
 
     def _parse_events(self, buffer: bytearray) -> None:
         data = b""

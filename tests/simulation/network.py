@@ -17,6 +17,7 @@ from durable_streams_cluster.raft import Message
 from durable_streams_cluster.replica.messages import Envelope
 from durable_streams_cluster.transport import codec
 from durable_streams_cluster.transport.handshake import RejectionReason
+from durable_streams_cluster.transport.listener import OnLink
 from durable_streams_cluster.transport.peers import PeerIdentity, TransportHandlers
 from durable_streams_cluster.transport.send_queue import Lane, SendQueue
 from durable_streams_cluster.transport.transfers import TransferTracker
@@ -92,7 +93,10 @@ class SimTransport:
         self.network.transports[self.node] = self
 
     async def stop(self) -> None:
-        raise AssertionError("the simulator kills processes instead of stopping their transport")
+        self.network.detach(self.node)
+
+    def accept_links(self, on_link: OnLink) -> None:
+        """Do nothing: ``sharding.channels`` hands links to the node without the peer port's framing."""
 
     def join_cluster(self, identity: PeerIdentity, addresses: Mapping[NodeId, Address]) -> None:
         self.identity = identity
@@ -118,13 +122,12 @@ class SimTransport:
                 self.network.dial(self, node)
 
     @property
+    def connected_peers(self) -> Collection[PeerIdentity]:
+        return [connection.sender for connection in self.network.connections.values() if connection.listener is self]
+
+    @property
     def advertised_addresses(self) -> Mapping[NodeId, Address]:
-        connections = self.network.connections.items()
-        return {
-            node: parse_address(connection.sender.address)
-            for (node, _), connection in connections
-            if connection.listener is self
-        }
+        return {peer.node: parse_address(peer.address) for peer in self.connected_peers}
 
     @property
     def client_addresses(self) -> Mapping[NodeId, str]:
@@ -135,6 +138,9 @@ class SimTransport:
 
     def send(self, to: NodeId, payload: bytes, lane: Lane) -> bool:
         return self.network.send(self, to, payload, lane)
+
+    def broadcast(self, payload: bytes) -> None:
+        raise AssertionError("no workload publishes broadcast messages")
 
     def transferring_peers(self) -> Collection[NodeId]:
         return self.transfers.active_peers()

@@ -2,22 +2,26 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from durable_streams_cluster.api.interface import StreamService
-from durable_streams_cluster.api.shards import ShardCalls, SingleShardCalls
-from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.write_once import WriteOnce
+from durable_streams_cluster.config.node import Config, Member
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.features.state.compactor import StateCompactor
+from durable_streams_cluster.features.interface import Contribution, Feature, NodeContext
+from durable_streams_cluster.features.subscriptions import wiring as subscriptions
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler
-from durable_streams_cluster.features.subscriptions.wiring import SubscriptionComponents
-from durable_streams_cluster.features.yjs.compactor import DocumentCompactor
+from durable_streams_cluster.features.yjs import wiring as yjs
+from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S
 from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
@@ -28,20 +32,25 @@ from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
-from durable_streams_cluster.service.background import BackgroundTasks
+from durable_streams_cluster.server.core import NodeCore
+from durable_streams_cluster.server.environment import Environment
+from durable_streams_cluster.server.features import FEATURES
+from durable_streams_cluster.server.readiness import Readiness
+from durable_streams_cluster.server.services import NodeServices
+from durable_streams_cluster.server.sharding import Peering
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.telemetry.supervisor import Supervisor, Task
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
-from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.cluster.features.yjs.inline_merger import InlineMerger
-from tests.simulation.disk import NodeDisk
+from tests.simulation.disk import NodeDisk, SimDisk
 from tests.simulation.knobs import POLICIES, YJS_COMPACTION_BYTES
 from tests.simulation.loop import context_of
 from tests.simulation.network import SimTransport
 from tests.simulation.webhooks import SimWebhookClient
-from tests.support.http_stack import http_app
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import Cluster
@@ -60,6 +69,15 @@ BUSY_LOOP_STEPS = 2000
 """Number of steps in 100 ms that indicates a busy loop. A loaded node takes about 40."""
 BOOTSTRAP_TIMEOUT_S, CONF_CHANGE_TIMEOUT_S = 2.0, 20.0
 """The timeouts of ``transport.rpc_client``."""
+CONFIG = replace(
+    Config.from_arguments({"data-dir": "/simulated", "console": False}),  # The console reads its files at every start.
+    limits=LIMITS,
+    policies=POLICIES,
+    yjs_compaction_threshold=YJS_COMPACTION_BYTES,
+)
+"""The settings that all simulated nodes share."""
+STOP_TIMEOUT_S = 11
+"""Deadline for a graceful stop: two leadership transfers, the drain timeout, and the grace period of gRPC."""
 T = TypeVar("T")
 
 
@@ -120,12 +138,27 @@ class SimRpcClient:
         return response
 
 
+@dataclass(frozen=True, kw_only=True)
+class SimFrontend(MountedFrontend):
+    """The HTTP frontend of an embedded node, which needs no socket, with a callback for the moment when it opens."""
+
+    on_start: Callable[[], None]
+
+    async def start(self) -> None:
+        await super().start()
+        self.on_start()
+
+
 class NodeProcess:
-    """One run of a node's process, from its start until it exits or is killed."""
+    """One run of a node's process, from its start until it exits or is killed.
+
+    It takes the place of ``server.node.Node``, which adds sockets and files to the same ``NodeCore`` and
+    ``NodeServices``.
+    """
 
     def __init__(self, node: "Node") -> None:
         self.node = node
-        self.ended = self.paused = self.stopping = self.draining = False
+        self.ended = self.paused = False
         self.rate = node.rate
         self.deferred: list[asyncio.Handle] = []
         self.context = context_of(self)
@@ -133,22 +166,32 @@ class NodeProcess:
         """Futures of the client requests in flight, as an ordered set."""
         self._step_count = (0, 0)
         """The current 100 ms interval and its step count."""
-        self._clock = SimClock(node, node.random.randrange(10**6))
-        self.metrics = Metrics(self._clock)
+        self.clock = SimClock(node, node.random.randrange(10**6))
+        self.metrics = Metrics(self.clock)
         self._previous_identity = node.identity if node.needs_repair else None
-        self._membership = WriteOnce[MembershipManager]()
-        self.endpoint = PeerEndpoint(
-            stored_identity=node.new_identity() if node.needs_repair else node.load_identity(),
-            advertise_host=node.name,
-            persist=self._persist_identity,
-            rpc=SimRpcClient(self),
-            create_transport=lambda identity, handlers: SimTransport(
-                self, parse_address(node.address), identity, handlers
+        self._config = self._build_config()
+        self.core = NodeCore(
+            config=self._config,
+            environment=Environment(
+                clock=self.clock,
+                rng=Random(node.random.getrandbits(62)),
+                create_replica=self._create_replica,
+                create_disk=SimDisk,  # type: ignore[arg-type]
+                features=[self._simulate(feature) for feature in FEATURES],
             ),
-            manager=self._membership,
+            authenticator=None,
+            metrics=self.metrics,
+            readiness=Readiness({}),
+            create_peers=self._create_endpoint,
         )
+        self.endpoint: PeerEndpoint
+        self.http = MountedApp(LIMITS, None)
+        """The ASGI application behind the HTTP port."""
+        self._starting: asyncio.Task[None]
+        self._exit: asyncio.Future[None] | None = None
         self.is_serving = False
         """Whether the node has joined a cluster and serves clients. The attributes below exist only then."""
+        self.services: NodeServices[SimFrontend]
         self.replica: Replica
         self.driver: Driver
         self.shards: ShardCalls
@@ -156,121 +199,152 @@ class NodeProcess:
         self.router: StreamService
         """The streams of all shards."""
         self.subscriptions: JsonHandler
-        self.app: HttpApp
+
+    # --------------------------------------------------------------------------------------------------- environment
+
+    def _build_config(self) -> Config:
+        node = self.node
+        return replace(
+            CONFIG,
+            node=node.name,
+            initial_cluster=tuple(Member(name, parse_address(address)) for name, address in node.initial.items()),
+            join=tuple(map(parse_address, node.join)),
+        )
+
+    def _create_endpoint(self, manager: WriteOnce[MembershipManager]) -> PeerEndpoint:
+        node = self.node
+        self.endpoint = PeerEndpoint(
+            stored_identity=node.new_identity() if node.needs_repair else node.load_identity(),
+            advertise_host=node.name,
+            persist=self._persist_identity,
+            rpc=SimRpcClient(self),
+            create_transport=partial(SimTransport, self, parse_address(node.address)),
+            manager=manager,
+        )
+        return self.endpoint
 
     async def _persist_identity(self, stored_identity: StoredIdentity) -> None:
         await asyncio.sleep(self.node.random.uniform(0.0005, 0.01))
         self.node.identity = stored_identity
 
-    async def run(self) -> None:
-        """Start the node, mirroring ``server.node.Node.start``."""
+    def _build_peering(self, joined: JoinResult) -> Peering:
+        unused: Any = None  # There are no other shards.
+        return Peering(self.endpoint, joined, unused, unused)
+
+    def _simulate(self, feature: Feature) -> Feature:
+        """Return the feature with its subprocesses and its outgoing HTTP requests replaced."""
+        if feature is yjs.FEATURE:
+            create_pool = partial(InlineMerger, lambda: self.node.random.uniform(0.001, 0.1))
+            return replace(feature, on_node=partial(yjs.build_on_node, create_pool=create_pool))
+        return replace(feature, on_node=self._build_subscriptions) if feature is subscriptions.FEATURE else feature
+
+    def _build_subscriptions(self, context: NodeContext) -> Contribution:
+        components = subscriptions.build_components(context, SimWebhookClient(self))
+        self.subscriptions = JsonHandler(components.api)
+        return subscriptions.contribute(context, components)
+
+    def _create_replica(self, identity: ReplicaIdentity, kv: Kv, now: Now) -> Replica:
         node = self.node
-        await self.endpoint.transport.start()
-        if self._previous_identity is None:
-            joined = await self.endpoint.bootstrap_or_join(node.initial, node.join)
-        else:
-            others = [address for name, address in node.initial.items() if name != node.name]
-            contacts = dict.fromkeys([*others, *node.join, *(address for _, address in self._previous_identity.peers)])
-            joined = await self.endpoint.bootstrap_or_join({}, list(contacts), self._previous_identity.cluster)
+        identity = replace(identity, max_feature_level=node.level)
+        self.replica = Replica(identity, kv, now, random=node.election_jitter, config=node.world.settings)
+        return self.replica
+
+    def _create_frontend(self, app: HttpApp) -> SimFrontend:
+        on_start = partial(setattr, self, "is_serving", True)
+        return SimFrontend(mount=self.http, app=app, budget=app.budget, metrics=self.metrics, on_start=on_start)
+
+    # ----------------------------------------------------------------------------------------------------- lifecycle
+
+    def start(self) -> None:
+        """Join a cluster and serve it. Call this in the process's context."""
+        self._starting = asyncio.create_task(self._start())
+        self._starting.add_done_callback(self._on_started)
+
+    async def _start(self) -> None:
+        node = self.node
+        joined = await self.core.join(self._previous_identity)
+        if self._previous_identity is not None:
             await asyncio.sleep(node.random.uniform(0.0, 0.02))
             node.quarantine_store()
-        try:
-            self._serve(joined)
-        except CorruptData as error:
-            node.cluster.node_failed(self, error)
-            return
-        await self.driver.start(self.streams.expiry)
-        self.is_serving = True
-        await self._background_tasks.run()
-
-    def _serve(self, joined: JoinResult) -> None:
-        node, clock, stored_identity = self.node, self._clock, joined.stored_identity
         node.cluster.observer.on_start(node)
-        kv = node.disk.open()
-        run_id = node.random.getrandbits(62) + 1
-        identity = ReplicaIdentity(
-            node=node.name,
-            initial_membership=stored_identity.initial_membership,
-            run_id=run_id,
-            instance_id=stored_identity.instance_id,
-            max_feature_level=node.level,
-        )
-        now = Now(clock.monotonic_ms(), clock.wall_ms())
-        self.replica = Replica(identity, kv, now, random=node.election_jitter, config=node.world.settings)
-        self.driver = Driver(
-            replica=self.replica,
-            kv=kv,
-            clock=clock,
-            limits=LIMITS,
-            metrics=self.metrics,
-            transport=self.endpoint.transport,
-            span_factory=None,
-            data_dir="/simulated",
+        services = self.services = NodeServices(
+            core=self.core,
+            config=self._config,
+            kv=node.disk.open(),
+            stored_identity=joined.stored_identity,
+            peering=self._build_peering(joined),
+            client_address="",
+            http_extensions=[],
+            create_frontend=self._create_frontend,
+            streams_url=lambda _: "",
             on_fatal=self._on_fatal,
         )
+        self.driver, self.shards = services.driver, services.shards
+        self.streams, self.router = services.local, services.streams
+        self._install_hooks()
+        await services.start()
+
+    def _on_started(self, starting: "asyncio.Task[None]") -> None:
+        error = None if starting.cancelled() else starting.exception()
+        if error is not None and not (hasattr(self, "driver") and self.driver.failure is not None):
+            self._on_fatal(error)
+
+    def _on_fatal(self, error: BaseException) -> None:
+        self.node.cluster.node_failed(self, error)
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the process has received SIGTERM."""
+        return self._exit is not None
+
+    def terminate(self) -> "asyncio.Future[None]":
+        """Send SIGTERM to a serving process. The returned future is done when the process may exit, or has died."""
+        if self._exit is None:
+            self._exit = self.request(self._stop_in_time, 0.0, 0.0)
+        return self._exit
+
+    async def _stop_in_time(self) -> None:
+        stopping = asyncio.create_task(self._stop())
+        for _ in range(10 * STOP_TIMEOUT_S):  # Wait in small steps, so that a pause of the process does not count.
+            await asyncio.wait([stopping], timeout=0.1)
+            if stopping.done():
+                stopping.result()
+                return
+        self.node.world.violations.append(f"{self.node.name} did not stop within {STOP_TIMEOUT_S} s")
+
+    async def _stop(self) -> None:
+        coverage, was_leader = self.node.world.coverage, self.replica.core.role is Role.LEADER
+        self._starting.cancel()
+        await self.services.drain()
+        coverage["shutdown transfer"] += was_leader and self.replica.core.role is not Role.LEADER
+        if requests := [response for response in self.requests if response is not self._exit]:
+            await asyncio.wait(requests, timeout=SHUTDOWN_GRACE_S)
+        await self.endpoint.stop()
+        self.driver.close()
+        coverage["graceful stop"] += 1
+
+    def kill(self) -> None:
+        """Kill the process and fail its requests in flight."""
+        self.ended = True
+        self.deferred = []
+        self.node.world.network.detach(self.node.name)
+        for response in self.requests:
+            if not response.done():
+                response.set_exception(BrokenConnection())
+        self.requests.clear()
+        self.node.process = None
+
+    # --------------------------------------------------------------------------------------------------------- hooks
+
+    def _install_hooks(self) -> None:
+        """Let the observer and the checks below see what the node does."""
         self.driver.supervisor.report = self._report_task_error  # type: ignore[method-assign]
-        self.driver.subscribe(node.track_feature_level)
-        routing_tasks = self._build_streams(stored_identity)
-        self.app = http_app(self.router, LIMITS, clock, self.metrics)
-        compactor = StateCompactor(self.driver.group, POLICIES)
-        merger = InlineMerger(lambda: node.random.uniform(0.001, 0.1))
-        documents = DocumentCompactor(self.driver.group, merger, YJS_COMPACTION_BYTES, 1 << 20)
-        rng = Random(node.random.getrandbits(62))
-        subscription_feature = SubscriptionComponents(
-            self.driver.group,
-            self.streams,
-            SimWebhookClient(self),
-            None,
-            LIMITS,
-            clock,
-            rng,
-            self.metrics,
-            router=self.router,
-            shards=self.shards,
-        )
-        self.subscriptions = JsonHandler(subscription_feature.api)
-        self._background_tasks = BackgroundTasks(
-            self.driver.group,
-            self.streams,
-            end_live_reads=lambda: None,
-            tasks={
-                "driver": self.driver.run_maintenance,
-                "state-compaction": compactor.queue.run,
-                "yjs-compaction": documents.queue.run,
-                "yjs-idle-scan": documents.watch_idle,
-                **subscription_feature.tasks,
-                **routing_tasks,
-            },
-            leader_tasks={"state-compaction-scan": compactor.scan},
-        )
+        self.driver.subscribe(self.node.track_feature_level)
         self._step, self.replica.step = self.replica.step, self._observed_step  # type: ignore[method-assign]
-        if node.world.seed % VERIFY_IDLE_EVERY == 0:
+        if self.node.world.seed % VERIFY_IDLE_EVERY == 0:
             self._idle_ms, self.replica.idle_ms = self.replica.idle_ms, self._verified_idle_ms  # type: ignore[method-assign]
         sessions = self.replica._applier.sessions
         self._is_new, sessions.is_new = sessions.is_new, self._observed_is_new  # type: ignore[method-assign]
-        membership = MembershipManager(
-            joined=joined,
-            driver=self.driver,
-            transport=self.endpoint.transport,
-            rpc=self.endpoint.rpc,
-            persist=self._persist_identity,
-            client_address="",
-            on_payload=self.driver.deliver,
-            local_status=NodeStatusResponse,
-        )
-        self._membership.set(membership)
-        membership.start()
-
-    def _build_streams(self, stored_identity: StoredIdentity) -> dict[str, Task]:
-        """Set ``shards``, ``streams`` and ``router``, and return the background tasks that they need."""
-        self.shards = SingleShardCalls()
-        self.router = self.streams = self._build_local(self.shards)
-        return {}
-
-    def _build_local(self, shards: ShardCalls) -> LocalStreamService:
-        return LocalStreamService(
-            self.driver.group, LIMITS, policies=POLICIES, authenticator=None, validators=(), shards=shards
-        )
 
     def _observed_step(self, now: Now, **arguments: Any) -> Effects:
         interval, (previous_interval, count) = int(self.node.world.loop.now_s * 10), self._step_count
@@ -307,9 +381,6 @@ class NodeProcess:
         Supervisor.report(self.driver.supervisor, name, error, **fields)
         if self.metrics.background_task_errors.get((name, "failed")):
             self.node.world.violations.append(f"task {name} failed on {self.node.name}: {error!r}")
-
-    def _on_fatal(self, error: BaseException) -> None:
-        self.node.cluster.node_failed(self, error)
 
     # ------------------------------------------------------------------------------------------------------ requests
 
@@ -349,33 +420,6 @@ class NodeProcess:
             response.set_exception(BrokenConnection() if isinstance(error, asyncio.CancelledError) else error)
         else:
             response.set_result(done.result())
-
-    def kill(self) -> None:
-        """Kill the process and fail its requests in flight."""
-        self.ended = True
-        self.deferred = []
-        self.node.world.network.detach(self.node.name)
-        for response in self.requests:
-            if not response.done():
-                response.set_exception(BrokenConnection())
-        self.requests.clear()
-        self.node.process = None
-
-    async def stop(self) -> None:
-        """Handle SIGTERM, mirroring ``Node.stop``. Ignore a signal that arrives after the faults were healed."""
-        if self.node.cluster.faults.stopped or not self.is_serving:
-            return
-        self.stopping = True
-        was_leader = self.replica.core.role is Role.LEADER
-        await self.driver.transfer_leadership()
-        self.node.world.coverage["shutdown transfer"] += was_leader and self.replica.core.role is not Role.LEADER
-        await self._drain()
-
-    async def _drain(self) -> None:
-        self.app.drain()
-        self.draining = True
-        if self.driver.failure is None:
-            await self.driver.drain()
 
 
 class Node:
@@ -437,9 +481,8 @@ class Node:
         elif is_restart and self.cluster.mixed_versions and self.random.random() < DOWNGRADE_PROBABILITY:
             self.world.coverage["node downgraded"] += self.level != FEATURE_LEVEL
             self.level = FEATURE_LEVEL
-        loop = self.world.loop
         process = self.process = self.world.create_process(self)
-        loop.call_soon(lambda: loop.create_task(process.run()), context=process.context)
+        self.world.loop.call_soon(process.start, context=process.context)
 
     # ----------------------------------------------------------------------------------------------------- directory
 

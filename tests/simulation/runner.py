@@ -25,7 +25,7 @@ REQUIRED_COVERAGE = (
     *("kill", "power cut", "power cut all nodes", "terminate", "pause", "wall clock jump"),
     *("partition", "one way partition", "pair partition", "reset connections", "clog link"),
     *("unstable leaders", "figure eight", "contested elections", "voter crash in split vote"),
-    *("graceful leadership transfers", "shutdown transfer", "leader change"),
+    *("graceful leadership transfers", "shutdown transfer", "graceful stop", "leader change"),
     *("slow disk", "stalled disk", "write stall", "write rejections", "disk error", "unsynced writes lost", "flush"),
     *("message lost", "message duplicated", "message reordered", "log truncation", "log compaction"),
     *("snapshot sent", "snapshot installed", "snapshot interrupted", "stepped down: quorum", "stepped down: disk"),

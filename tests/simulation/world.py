@@ -9,7 +9,6 @@ from random import Random
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.driver import driver
 from durable_streams_cluster.raft import RaftConfig
 from durable_streams_cluster.streams.commands import Append, Create
 from tests.simulation.clients import (
@@ -23,7 +22,6 @@ from tests.simulation.clients import (
     PipeliningClient,
 )
 from tests.simulation.cluster import MEMBERSHIP_TIMEOUT_S, Cluster
-from tests.simulation.disk import SimDisk
 from tests.simulation.election_faults import FAULTS
 from tests.simulation.faults import FaultInjector
 from tests.simulation.knobs import KNOBS, SHARDING_KNOBS, randomize_knobs
@@ -273,14 +271,12 @@ class World:
 
 @contextlib.contextmanager
 def simulated_environment() -> Iterator[VirtualLoop]:
-    """Yield a virtual-time loop with the driver's disk replaced. Restore the disk and all knobs afterwards."""
+    """Yield a virtual-time loop, and restore all knobs afterwards."""
     saved = [(module, name, getattr(module, name)) for module, name, _ in (*KNOBS, *SHARDING_KNOBS)]
-    loop, disk = VirtualLoop(), driver.Disk
-    driver.Disk = SimDisk  # type: ignore[misc, assignment]
+    loop = VirtualLoop()
     try:
         yield loop
     finally:
-        driver.Disk = disk  # type: ignore[misc]
         for module, name, value in saved:
             setattr(module, name, value)
         loop.discard_pending()

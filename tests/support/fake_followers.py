@@ -1,10 +1,8 @@
 """A real leader with two fake followers, in virtual time."""
 
 import asyncio
-from unittest.mock import patch
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
-from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import DiskPressure, Membership
 from durable_streams_cluster.raft.messages import (
@@ -86,8 +84,7 @@ def new_member(membership: Membership, kv: StallingKv | None = None) -> tuple[Dr
     assert member is not None
     identity = ReplicaIdentity(node=LOCAL_NODE, initial_membership=membership, run_id=1, instance_id=member.instance_id)
     replica = Replica(identity, kv, Now(clock.monotonic_ms(), clock.wall_ms()), random=lambda _: 0)
-    with patch.object(driver_module, "Disk", SimulatedDisk):
-        driver = new_driver(replica, kv, clock, transport=followers)
+    driver = new_driver(replica, kv, clock, transport=followers, disk=SimulatedDisk(kv, asyncio.get_running_loop()))
     followers.driver = driver
     return driver, followers
 

@@ -1,6 +1,6 @@
 """A sharded deployment in one process and in virtual time. Each shard is a single node with its own router.
 
-The nodes run the production routing code and the directory. Their links are memory pipes.
+The nodes run the production services, including routing and the directory. Their links are memory pipes.
 
 Run the test with ``virtual_time_node.simulate``::
 
@@ -12,22 +12,19 @@ Run the test with ``virtual_time_node.simulate``::
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.auth.authenticator import Authenticator
-from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.config.prefix_policies import Policies
-from durable_streams_cluster.routing.directory import Directory, ShardMember
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.routing.directory import Directory
 from durable_streams_cluster.routing.sharded_node import ShardedNode
-from durable_streams_cluster.service.local import AppendValidator, LocalStreamService
 from durable_streams_proto.slots import SlotMap
-from tests.support.http_stack import http_app
 from tests.support.link import MemoryChannel, memory_pipe
-from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, background_tasks
+from tests.support.virtual_time_node import CONFIG, NoPeers, SimulatedClock, StallingKv, World
 
 POLL_S = 0.01
 
@@ -49,9 +46,8 @@ class ShardNode:
     """The only node of one shard.
 
     Attributes:
-        world: The driver, store, disk, clock and metrics.
+        world: The node's services, store, disk, clock and metrics.
         group: The handle of the shard's Raft group.
-        sharded: The production wiring.
         local: The streams of this shard.
         router: The streams of all shards.
         calls: The calls to all shards.
@@ -59,44 +55,49 @@ class ShardNode:
     """
 
     def __init__(
-        self, deployment: "Deployment", shard: int, kv: StallingKv, cache: MemoryDirectoryCache, cluster: str
+        self,
+        deployment: "Deployment",
+        shard: int,
+        kv: StallingKv,
+        cache: MemoryDirectoryCache,
+        cluster: str,
+        client_address: str = "",
     ) -> None:
-        limits = deployment.limits
         self.shard, self.cache, self.cluster = shard, cache, cluster
-        world = self.world = World(kv, limits, SimulatedClock())
-        self.group = world.driver.group
-        name = world.driver.identity.node
-        self.member = ShardMember(name, f"{cluster}:1", f"{cluster}:2")
-        self.sharded = ShardedNode(
-            shard=shard,
-            shard_count=deployment.slots.shard_count,
-            seeds=["seed:1"],
+        self.transport = NoPeers()
+        world = self.world = World(
+            kv,
+            deployment.config.limits,
+            SimulatedClock(),
+            config=replace(deployment.config, shard=shard),
             cluster=cluster,
-            driver=world.driver,
-            build_local=lambda calls: LocalStreamService(self.group, limits, shards=calls, **deployment.options),
-            connected_members=lambda: {name: self.member},
+            client_address=client_address or f"{cluster}:2",
+            transport=self.transport,
             create_dialer=lambda target, deployment_id: partial(deployment.dial, self, target, deployment_id),
-            cache=cache,
-            limits=limits,
-            budget=ResponseBudget(limits),
-            metrics=world.metrics,
-            on_fatal=world.fatal.append,
+            directory_cache=cache,
+            **deployment.options,
         )
-        self.calls, self.router = self.sharded.calls, self.sharded.router
-        self.local = world.streams = self.sharded.local
-        self.app = world.app = http_app(self.router, limits, world.clock, world.metrics)
+        self.group, self.local, self.app = world.driver.group, world.streams, world.app
+        self.calls, self.router = world.services.shards, world.services.streams
         self.channels: list[MemoryChannel] = []
         """This node's ends of its links."""
         self.is_running = False
         self._tasks: list[asyncio.Task[None]] = []
 
+    @property
+    def sharded(self) -> ShardedNode:
+        """The connection to the other shards."""
+        assert self.world.services.sharded is not None, "this deployment has only one shard"
+        return self.world.services.sharded
+
     async def start(self, *, background: bool) -> None:
         """Start the node, without waiting for its slots."""
         await self.world.driver.start(self.local.expiry)
         self.is_running = True
-        self._tasks.append(asyncio.create_task(self.sharded.run()))
         if background:
-            self._tasks.append(asyncio.create_task(background_tasks(self.world).run()))
+            self._tasks.append(asyncio.create_task(self.world.services.background.run()))
+        elif self.world.services.sharded is not None:
+            self._tasks.append(asyncio.create_task(self.sharded.run()))
 
     def sever_links(self) -> None:
         while self.channels:
@@ -110,18 +111,20 @@ class ShardNode:
             task.cancel()
         self.world.driver._ready_loop.stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self.sharded.aclose(0)
+        if self.world.services.sharded is not None:
+            await self.sharded.aclose(0)
 
 
 class Deployment:
     """The shards of a test, by number, and the network between them."""
 
-    def __init__(self, shard_count: int, limits: Limits, options: dict[str, Any], *, background: bool) -> None:
-        self.slots = SlotMap.even(shard_count)
-        self.limits, self.options, self._background = limits, options, background
+    def __init__(self, config: Config, options: dict[str, Any], *, background: bool) -> None:
+        self.slots = SlotMap.even(config.shards)
+        self.config, self.limits = config, config.limits
+        self.options, self._background = options, background
         self.cut_shards: set[int] = set()
         self.shards = [
-            ShardNode(self, shard, StallingKv(), MemoryDirectoryCache(), f"c{shard}") for shard in range(shard_count)
+            ShardNode(self, shard, StallingKv(), MemoryDirectoryCache(), f"c{shard}") for shard in range(config.shards)
         ]
 
     def path_on(self, shard: int, name: str = "stream") -> str:
@@ -137,11 +140,11 @@ class Deployment:
         """Undo ``cut``. The other shards reconnect after their backoff, so let some virtual time pass."""
         self.cut_shards.discard(shard)
 
-    async def restart(self, shard: int) -> None:
+    async def restart(self, shard: int, client_address: str = "") -> None:
         """Stop a shard without draining it, and replace ``shards[shard]`` with a new node on the same store."""
         previous = self.shards[shard]
         await previous.stop()
-        self.shards[shard] = ShardNode(self, shard, previous.world.kv, previous.cache, previous.cluster)
+        self.shards[shard] = ShardNode(self, shard, previous.world.kv, previous.cache, previous.cluster, client_address)
         await self.shards[shard].start(background=self._background)
         await self.shards[shard].sharded.wait_until_assigned()
 
@@ -157,7 +160,7 @@ class Deployment:
         """Connect ``source`` to a shard, with the checks of the peer port's handshake."""
         target = self.shards[shard]
         is_up = source.is_running and target.is_running and not {source.shard, shard} & self.cut_shards
-        if not is_up or address not in ("seed:1", target.member.peer_address):
+        if not is_up or address not in ("seed:1", f"{target.cluster}:1"):
             raise ConnectionError("connection refused")
         target_id = target.sharded.directory.deployment_id
         if not target_id or deployment_id() not in ("", target_id):
@@ -171,20 +174,18 @@ class Deployment:
 
 @contextlib.asynccontextmanager
 async def running_shards(
-    shard_count: int,
-    *,
-    limits: Limits | None = None,
-    policies: Policies | None = None,
-    authenticator: Authenticator | None = None,
-    validators: Sequence[AppendValidator] = (),
-    background: bool = True,
+    shard_count: int, *, config: Config = CONFIG, background: bool = True, **options: Any
 ) -> AsyncIterator[Deployment]:
-    """Run a deployment whose shards all serve. ``background`` runs each node's ``BackgroundTasks``."""
-    options = {"policies": policies or Policies({}), "authenticator": authenticator, "validators": validators}
-    deployment = Deployment(shard_count, limits or Limits(), options, background=background)
+    """Run a deployment whose shards all serve.
+
+    ``background`` runs each node's ``BackgroundTasks``. ``options`` are arguments of each node's ``World``.
+    """
+    config = replace(config, shards=shard_count, directory=(Address("seed", 1),))
+    deployment = Deployment(config, options, background=background)
     try:
         await asyncio.gather(*(node.start(background=background) for node in deployment.shards))
-        await deployment.wait_until_connected()
+        if shard_count > 1:
+            await deployment.wait_until_connected()
         yield deployment
     finally:
         for node in deployment.shards:

@@ -1,22 +1,37 @@
 """A single node without threads or sockets, whose virtual time jumps to the next timer whenever it is idle."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-from unittest.mock import patch
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
+from random import Random
+from typing import Any, TypeVar, cast
+from unittest.mock import AsyncMock
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
 from durable_streams_cluster.api.shards import SingleShardCalls
+from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import StorageError
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.config.prefix_policies import Policies
-from durable_streams_cluster.driver import driver as driver_module
+from durable_streams_cluster.common.write_once import WriteOnce
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.config.prefix_policies import Policies, parse_policies
 from durable_streams_cluster.driver.admission import NodeReplica
+from durable_streams_cluster.driver.disk_io import Disk
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.service.background import BackgroundTasks
+from durable_streams_cluster.features.interface import Feature
+from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
+from durable_streams_cluster.membership.endpoint import PeerEndpoint
+from durable_streams_cluster.membership.join import JoinResult
+from durable_streams_cluster.membership.manager import MembershipManager
+from durable_streams_cluster.server.core import NodeCore
+from durable_streams_cluster.server.environment import Environment
+from durable_streams_cluster.server.readiness import Readiness
+from durable_streams_cluster.server.services import NodeServices
+from durable_streams_cluster.server.sharding import Peering
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv, SpaceReport, WriteBatch, WriteStalled
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.streams.commands import Append, Create, Fork
@@ -24,11 +39,11 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport.interface import NullTransport
 from tests.cluster.replica.harness import make_single_replica
 from tests.support.event_loops import VirtualTimeLoop
-from tests.support.http_stack import http_app
 
 T = TypeVar("T")
 WALL_START_MS = 1_750_000_000_000
 """2025-06-15T15:06:40Z."""
+CONFIG = Config.from_arguments({"data-dir": "/somewhere"})
 DoneCallback = Callable[[BaseException | None], None]
 
 
@@ -118,7 +133,7 @@ class StallingKv(MemoryKv):
 
 
 def new_driver(replica: NodeReplica, kv: Kv, clock: Clock, **overrides: Any) -> Driver:
-    """Return a driver without peers or tracing, unless ``overrides`` supplies them."""
+    """Return a driver without peers or tracing and with a disk thread, unless ``overrides`` replaces them."""
     defaults: dict[str, Any] = {
         "limits": Limits(),
         "metrics": Metrics(),
@@ -127,65 +142,149 @@ def new_driver(replica: NodeReplica, kv: Kv, clock: Clock, **overrides: Any) -> 
         "data_dir": "/somewhere",
         "on_fatal": lambda _: None,
     }
+    if "disk" not in overrides:
+        defaults["disk"] = Disk(kv, asyncio.get_running_loop())
     return Driver(replica=replica, kv=kv, clock=clock, **defaults | overrides)
+
+
+def build_streams(driver: Driver, limits: Limits, authenticator: Authenticator | None = None) -> LocalStreamService:
+    return LocalStreamService(
+        driver.group,
+        limits,
+        policies=Policies({}),
+        authenticator=authenticator,
+        validators=(),
+        shards=SingleShardCalls(),
+    )
 
 
 async def start_driver(driver: Driver) -> LocalStreamService:
     """Start a driver with the default limits and no policies, and return its stream service."""
-    streams = LocalStreamService(
-        driver.group, Limits(), policies=Policies({}), authenticator=None, validators=(), shards=SingleShardCalls()
-    )
+    streams = build_streams(driver, Limits())
     await driver.start(streams.expiry)
     return streams
 
 
-class World:
-    """One node on a store, from the driver up to the HTTP application."""
+class NoPeers(NullTransport):
+    """The peer transport of a node that is not connected to any other member. It records its broadcasts."""
 
-    def __init__(self, kv: StallingKv, limits: Limits, clock: SimulatedClock, **overrides: Any) -> None:
+    connected_peers = ()
+
+    def __init__(self) -> None:
+        self.addresses = self.advertised_addresses = self.client_addresses = dict[NodeId, Any]()
+        self.broadcasts: list[bytes] = []
+
+    def broadcast(self, payload: bytes) -> None:
+        self.broadcasts.append(payload)
+
+    def accept_links(self, on_link: object) -> None:
+        pass
+
+    def set_members(self, addresses: object) -> None:
+        pass
+
+
+class World:
+    """The production services of one node on a store, without listeners. Its background tasks are not started.
+
+    Args:
+        kv: The store.
+        limits: Replaces those of ``config``.
+        clock: The source of time.
+        config: The other settings.
+        features: The features to serve.
+        authenticator: None disables authentication.
+        span_factory: None disables tracing.
+        cluster: The cluster ID. It is also the host of the peer address.
+        client_address: The advertised gRPC address.
+        transport: None on a node that cannot have peers.
+        create_dialer: See ``Peering``.
+        directory_cache: See ``Peering``.
+    """
+
+    def __init__(
+        self,
+        kv: StallingKv,
+        limits: Limits,
+        clock: SimulatedClock,
+        *,
+        config: Config = CONFIG,
+        features: Sequence[Feature] = (),
+        authenticator: Authenticator | None = None,
+        span_factory: Any = None,
+        cluster: str = "c-1",
+        client_address: str = "",
+        transport: Any = None,
+        create_dialer: Any = None,
+        directory_cache: Any = None,
+    ) -> None:
         self.kv, self.limits, self.clock = kv, limits, clock
         self.metrics = Metrics(clock)
         self.fatal: list[BaseException] = []
-        replica = make_single_replica(kv, Now(clock.monotonic_ms(), clock.wall_ms()))
-        with patch.object(driver_module, "Disk", SimulatedDisk):
-            self.driver = new_driver(
-                replica, kv, clock, limits=limits, metrics=self.metrics, on_fatal=self.fatal.append, **overrides
-            )
-        self.disk: SimulatedDisk = self.driver._disk  # type: ignore[assignment]
-        self.streams = LocalStreamService(
-            self.driver.group,
-            limits,
-            policies=Policies({}),
-            authenticator=None,
-            validators=(),
-            shards=SingleShardCalls(),
-        )
-        self.app = http_app(self.streams, limits, clock, self.metrics)
+        self.disk = SimulatedDisk(kv, asyncio.get_running_loop())
+        config, identity = replace(config, limits=limits), StoredIdentity(NodeId("n1"), 0, cluster, bootstrapped=True)
 
-    def replace_streams(self, streams: LocalStreamService) -> None:
-        """Switch the running node to a differently configured stream service."""
-        self.streams = streams
-        self.driver._ready_loop.start(streams.expiry)
+        def create_peers(manager: WriteOnce[MembershipManager]) -> PeerEndpoint:
+            return PeerEndpoint(
+                stored_identity=identity,
+                advertise_host=cluster,
+                persist=AsyncMock(),
+                rpc=AsyncMock(),
+                create_transport=lambda *_: transport,
+                manager=manager,
+            )
+
+        core = self.core = NodeCore(
+            config=config,
+            environment=Environment(
+                clock=clock,
+                rng=Random(1),
+                create_replica=lambda _identity, kv, now: make_single_replica(kv, now),
+                create_disk=lambda *_: cast("Disk", self.disk),
+                features=features,
+            ),
+            authenticator=authenticator,
+            metrics=self.metrics,
+            readiness=Readiness({}),
+            span_factory=span_factory,
+            create_peers=create_peers if transport is not None else None,
+        )
+        joined = JoinResult(stored_identity=identity, address=f"{cluster}:1", members={}, seeds=())
+        self.services = NodeServices(
+            core=core,
+            config=config,
+            kv=kv,
+            stored_identity=identity,
+            peering=Peering(core.peers, joined, create_dialer, directory_cache) if core.peers is not None else None,
+            client_address=client_address,
+            http_extensions=[],
+            create_frontend=lambda app: MountedFrontend(
+                mount=MountedApp(limits, None), app=app, budget=app.budget, metrics=self.metrics
+            ),
+            streams_url=lambda _: "",
+            on_fatal=self.fatal.append,
+        )
+        self.driver, self.streams, self.app = self.services.driver, self.services.local, self.services.app
+
+    def enforce_quotas(self, authenticator: Authenticator) -> None:
+        """Switch the running node to a stream service with the quotas of an authenticator that was created later."""
+        self.streams = build_streams(self.driver, self.limits, authenticator)
+        self.driver._ready_loop.start(self.streams.expiry)
 
 
 async def start_node(
-    kv: StallingKv | None = None, limits: Limits | None = None, origin_ms: int = 5_000, **overrides: Any
+    kv: StallingKv | None = None,
+    limits: Limits | None = None,
+    origin_ms: int = 5_000,
+    *,
+    prefixes: str = "",
+    **options: Any,
 ) -> World:
-    """Return a serving node; ``overrides`` are arguments of its driver."""
-    world = World(kv or StallingKv(), limits or Limits(), SimulatedClock(origin_ms), **overrides)
+    """Return a serving node with the prefix policies ``prefixes``. ``options`` are arguments of ``World``."""
+    config = replace(CONFIG, policies=parse_policies(prefixes))
+    world = World(kv or StallingKv(), limits or Limits(), SimulatedClock(origin_ms), config=config, **options)
     await world.driver.start(world.streams.expiry)
     return world
-
-
-def background_tasks(world: World) -> BackgroundTasks:
-    """Return the node's background task runner, without feature tasks."""
-    return BackgroundTasks(
-        world.driver.group,
-        world.streams,
-        end_live_reads=world.app.live.end,
-        tasks={"driver": world.driver.run_maintenance},
-        leader_tasks={},
-    )
 
 
 async def settle() -> None:

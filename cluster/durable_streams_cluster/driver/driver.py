@@ -55,6 +55,7 @@ class Driver:
         *,
         replica: NodeReplica,
         kv: Kv,
+        disk: Disk,
         clock: Clock,
         limits: Limits,
         metrics: Metrics,
@@ -63,7 +64,7 @@ class Driver:
         data_dir: str,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        """Create a driver and its disk thread.
+        """Create a driver. ``disk`` runs the blocking calls of ``kv``.
 
         ``span_factory`` is None if tracing is off. ``data_dir`` appears only in messages to the operator. ``on_fatal``
         is called at most once, with the error that stopped the node; the process must then exit.
@@ -79,7 +80,7 @@ class Driver:
         self._transport = transport
         self._progress_ms: int | None = None
         """Monotonic time at which a slow transfer of log entries was last seen to make progress."""
-        self._disk = Disk(kv, asyncio.get_running_loop())
+        self._disk = disk
         tracer = WriteTracer(replica, span_factory) if span_factory is not None else None
         ready_loop = self._ready_loop = ReadyLoop(
             replica=replica,

@@ -17,25 +17,24 @@ from typing import Self
 
 from durable_streams_client import Client, sync
 from durable_streams_client.types import AsgiApp, Token
-from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, Unavailable
-from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import BY_KEY, SETTINGS, Address, reject_unknown_key
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S
 from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from durable_streams_cluster.server import open_store
+from durable_streams_cluster.server.core import NodeCore
+from durable_streams_cluster.server.environment import Environment
 from durable_streams_cluster.server.readiness import Readiness
 from durable_streams_cluster.server.security import Security
-from durable_streams_cluster.server.services import NodeServices, build_grpc_server, close_store
+from durable_streams_cluster.server.services import NodeServices, close_store
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.telemetry.tracing import create_span_factory
-from durable_streams_cluster.transport.broadcast import Broadcaster
 
 log = logging.getLogger(__name__)
 
@@ -269,67 +268,52 @@ class _Run:
         self._mount = mount
         self._failed = failed
         self._tasks: list[asyncio.Task[None]] = []
-        self._services = WriteOnce[NodeServices[MountedFrontend]]()
+        self._services: NodeServices[MountedFrontend] | None = None
         self._metrics = metrics
-        self._readiness = Readiness({"cluster": lambda: (self._services.value is not None, stored_identity.cluster)})
-        self._broadcaster = Broadcaster(None)
-        self._admin = AdminService(
-            backend=self._services.map(lambda services: services.admin_backend),
-            peers=None,
-            standalone_reason="an embedded node cannot have peers",
-            diagnostics={},
-        )
-        self._grpc = build_grpc_server(
+        self._core = NodeCore(
             config=config,
-            security=security,
-            services=self._services,
-            admin=self._admin,
-            broadcaster=self._broadcaster,
-            readiness=self._readiness,
-            metrics=self._metrics,
+            environment=Environment(),
+            authenticator=security.authenticator,
+            metrics=metrics,
+            readiness=Readiness({"cluster": lambda: (self._services is not None, stored_identity.cluster)}),
             span_factory=create_span_factory(enabled=config.traces),
+            standalone_reason="an embedded node cannot have peers",
         )
+        self._grpc = self._core.build_grpc_server(security.client_certificates)
         self.target: str | None = None
 
     @property
     def failure(self) -> BaseException | None:
         """The error that stopped the node, if any."""
-        return self._services.value.driver.failure if self._services.value is not None else None
+        return self._services.driver.failure if self._services is not None else None
 
     async def start(self, *, grpc: bool) -> None:
         """Serve HTTP requests and, if ``grpc`` is true, gRPC calls."""
         if grpc:
             await self._grpc.start()
             self.target = str(Address(self._config.listen.grpc.host, self._grpc.port))
-        services = NodeServices(
+        services = self._services = NodeServices(
+            core=self._core,
             config=self._config,
             kv=self._kv,
             stored_identity=self._stored_identity,
-            authenticator=self._security.authenticator,
             peering=None,
-            broadcaster=self._broadcaster,
-            grpc_handlers=self._grpc.streams,
-            admin=self._admin,
             client_address=self.target or "",
             http_extensions=[],
             create_frontend=lambda app: MountedFrontend(
                 mount=self._mount, app=app, budget=app.budget, metrics=self._metrics
             ),
             streams_url=lambda _: "",  # Only the embedding program knows where the application is mounted.
-            readiness=self._readiness,
-            clock=SystemClock(),
-            metrics=self._metrics,
             on_fatal=self._on_fatal,
         )
-        self._services.set(services)
         await services.start()
         self._tasks.append(asyncio.create_task(self._security.watch(Supervisor(self._metrics)), name="security"))
 
     def drain(self) -> None:
         """Report not ready and end live reads. Other requests continue."""
-        self._readiness.draining = True
-        if self._services.value is not None:
-            self._services.value.app.drain()
+        self._core.readiness.draining = True
+        if self._services is not None:
+            self._services.app.drain()
         self._grpc.streams.drain()
         self._grpc.health.poll()
 
@@ -337,10 +321,10 @@ class _Run:
         """Drain, and close the listener and the store. Raises DiskUnresponsive."""
         self.drain()
         try:
-            if self._services.value is not None:
-                await self._services.value.drain()
+            if self._services is not None:
+                await self._services.drain()
             await self._grpc.stop(SHUTDOWN_GRACE_S)
-            await close_store(self._services.value, self._kv)
+            await close_store(self._services, self._kv)
         finally:
             for task in self._tasks:
                 task.cancel()

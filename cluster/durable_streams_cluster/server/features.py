@@ -4,7 +4,7 @@ import asyncio
 import pkgutil
 from collections.abc import Iterable
 
-from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
+from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext
 
 _REGISTERED: tuple[str, ...] = (
     "durable_streams_cluster.features.console.wiring:FEATURE",
@@ -15,7 +15,6 @@ _REGISTERED: tuple[str, ...] = (
 )
 
 FEATURES: tuple[Feature, ...] = tuple(map(pkgutil.resolve_name, _REGISTERED))
-APPEND_VALIDATORS = tuple(validator for feature in FEATURES for validator in feature.append_validators)
 GRPC_SERVICES = tuple(service for feature in FEATURES for service in feature.grpc_services)
 
 
@@ -45,11 +44,6 @@ class FeatureSet:
         for part in self._parts:
             for close in part.on_close:
                 await close()
-
-
-def build_node_features(context: NodeContext) -> FeatureSet:
-    """Build every registered feature on a node."""
-    return FeatureSet(feature.on_node(context) for feature in FEATURES)
 
 
 def build_gateway_features(context: GatewayContext) -> FeatureSet:

@@ -3,10 +3,10 @@
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
-from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import PeerLimits
@@ -22,10 +22,16 @@ from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
+from durable_streams_cluster.membership.manager import MembershipManager
+from durable_streams_cluster.routing.directory_cache import DirectoryFile
+from durable_streams_cluster.routing.peer_link import PeerLinkDialer
 from durable_streams_cluster.server import open_store
+from durable_streams_cluster.server.core import NodeCore
+from durable_streams_cluster.server.environment import Environment
 from durable_streams_cluster.server.readiness import QUORUM_LOSS_HINT, Readiness, build_ops_server
 from durable_streams_cluster.server.security import Security
-from durable_streams_cluster.server.services import NodeServices, Peering, build_grpc_server, close_store
+from durable_streams_cluster.server.services import NodeServices, close_store
+from durable_streams_cluster.server.sharding import Peering
 from durable_streams_cluster.storage import quarantine
 from durable_streams_cluster.storage.data_dir import DataDir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
@@ -36,7 +42,6 @@ from durable_streams_cluster.telemetry.health import verbose_report
 from durable_streams_cluster.telemetry.metrics import GcPauseMonitor, Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.telemetry.tracing import create_span_factory
-from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_cluster.transport.handshake import PeerIdentity
 from durable_streams_cluster.transport.peers import TcpTransport, TransportHandlers
 from durable_streams_cluster.transport.rpc_client import PeerRpcClient
@@ -121,8 +126,8 @@ async def open_node(config: Config, security: Security, metrics: Metrics) -> "No
 class Node:
     """The listeners and the lifecycle of a node.
 
-    The ops, gRPC and peer listeners are built here and respond before the node has joined a cluster. Everything else is
-    in ``NodeServices``, which they reach through one ``WriteOnce``.
+    The ops, gRPC and peer listeners are built here and respond before the node has joined a cluster. Their handlers are
+    in ``NodeCore``, and everything else is in ``NodeServices``.
 
     Args:
         config: The node's configuration.
@@ -148,44 +153,38 @@ class Node:
         self._security = security
         self._stored_identity = stored_identity
         self._store = store
-        self._clock = SystemClock()
+        environment = Environment()
         self._failed = asyncio.Event()
         self._failure: BaseException | None = None
         self._security_task: asyncio.Task[None] | None = None
-        self._services = WriteOnce[NodeServices[HttpServer]]()
-        self._readiness = Readiness({"cluster": self._check_cluster})
+        self._services: NodeServices[HttpServer] | None = None
         self._span_factory = create_span_factory(enabled=config.traces)
         self._metrics = metrics
         self._metrics.shard = config.shard if config.shards > 1 else None
         self._metrics.register(security.collect_metrics)
-        self._gc_monitor = GcPauseMonitor(self._clock.monotonic_ns, self._metrics.gc_pause_seconds)
+        self._gc_monitor = GcPauseMonitor(environment.clock.monotonic_ns, self._metrics.gc_pause_seconds)
 
-        self._peers = self._create_peer_endpoint(file) if file is not None else None
-        self._broadcaster = Broadcaster(self._peers.transport.broadcast if self._peers is not None else None)
-        self._admin = AdminService(
-            backend=self._services.map(lambda services: services.admin_backend),
-            peers=self._peers,
+        self._core: NodeCore = NodeCore(
+            config=config,
+            environment=environment,
+            authenticator=security.authenticator,
+            metrics=metrics,
+            readiness=Readiness({"cluster": self._check_cluster}),
+            span_factory=self._span_factory,
+            create_peers=partial(self._create_peer_endpoint, file) if file is not None else None,
             standalone_reason="an in-memory node (--in-memory) cannot have peers",
             diagnostics={
                 "settings.toml": config.to_toml,
-                "ready.txt": lambda: verbose_report(self._readiness.checks),
+                "ready.txt": lambda: verbose_report(self._core.readiness.checks),
                 "metrics.txt": lambda: self._metrics.render().decode(),
                 "log.txt": logs.recent_lines,
             },
         )
-        self._grpc = build_grpc_server(
-            config=config,
-            security=security,
-            services=self._services,
-            admin=self._admin,
-            broadcaster=self._broadcaster,
-            readiness=self._readiness,
-            metrics=self._metrics,
-            span_factory=self._span_factory,
-        )
+        self._peers = self._core.peers
+        self._grpc = self._core.build_grpc_server(security.client_certificates)
         self._ops = build_ops_server(
             config.listen.ops,
-            readiness=self._readiness,
+            readiness=self._core.readiness,
             metrics=self._metrics,
             limits=config.limits,
             certificates=security.ops_certificates,
@@ -199,29 +198,23 @@ class Node:
         await self._grpc.start()
         peering = None
         if self._peers is not None:
-            peering = Peering(self._peers, await self._join(self._peers), self._security.peer_certificates)
+            dialer = partial(PeerLinkDialer, limits=PeerLimits(), certificates=self._security.peer_certificates)
+            peering = Peering(self._peers, await self._join(), dialer, DirectoryFile(Path(self._config.data_dir)))
             self._stored_identity = peering.joined.stored_identity
         kv = await self._create_store() if isinstance(self._store, open_store.CorruptStore) else self._store
 
-        services = NodeServices(
+        services = self._services = NodeServices(
+            core=self._core,
             config=self._config,
             kv=kv,
             stored_identity=self._stored_identity,
-            authenticator=self._security.authenticator,
             peering=peering,
-            broadcaster=self._broadcaster,
-            grpc_handlers=self._grpc.streams,
-            admin=self._admin,
             client_address=str(Address(self._config.advertise, self._grpc.port)),
             http_extensions=[lambda _: HttpRoutes(description=describe_ops(self._ops.port))],
             create_frontend=self._create_http_server,
             streams_url=self._streams_url,
-            readiness=self._readiness,
-            clock=self._clock,
-            metrics=self._metrics,
             on_fatal=self._fail,
         )
-        self._services.set(services)
         await services.start()
 
         listen = self._config.listen
@@ -257,43 +250,32 @@ class Node:
 
     async def stop(self) -> None:
         """Report not ready, drain, and close the listeners and the store. Raises DiskUnresponsive."""
-        self._readiness.draining = True
+        self._core.readiness.draining = True
         self._gc_monitor.stop()
         if self._security_task is not None:
             self._security_task.cancel()
         self._grpc.health.poll()
-        if self._services.value is not None:
-            await self._services.value.drain()
+        if self._services is not None:
+            await self._services.drain()
         await self._ops.stop()
         await self._grpc.stop(SHUTDOWN_GRACE_S)
         if self._peers is not None:
             await self._peers.stop()
         kv = None if isinstance(self._store, open_store.CorruptStore) else self._store
-        await close_store(self._services.value, kv)
+        await close_store(self._services, kv)
 
     def _fail(self, error: BaseException) -> None:
         self._failure = self._failure or error
         self._failed.set()
 
-    async def _join(self, peers: PeerEndpoint) -> JoinResult:
+    async def _join(self) -> JoinResult:
         """Bootstrap or join a cluster. With a corrupt store, rejoin the previous cluster and quarantine the store."""
-        initial_cluster = {member.node: str(member.peer) for member in self._config.initial_cluster}
-        join = [str(seed) for seed in self._config.join]
-        await peers.transport.start()
         if not isinstance(self._store, open_store.CorruptStore):
-            return await peers.bootstrap_or_join(initial_cluster, join)
-        previous = self._store.identity
-        # Try the configured addresses first: the peers may have moved since their addresses were stored.
-        initial_peers = [address for node, address in initial_cluster.items() if node != previous.node]
-        seeds = list(dict.fromkeys([*initial_peers, *join, *(address for _, address in previous.peers)]))
-        log.warning(
-            "requesting to rejoin the cluster; the corrupt store is left untouched until then",
-            extra={"fields": {"cluster": previous.cluster, "seeds": ",".join(seeds), "hint": QUORUM_LOSS_HINT}},
-        )
+            return await self._core.join()
         directory = Path(self._config.data_dir)
         lock = await asyncio.to_thread(DataDir.lock, directory)
         try:
-            joined = await peers.bootstrap_or_join({}, seeds, previous.cluster)
+            joined = await self._core.join(self._store.identity)
             quarantined = await asyncio.to_thread(quarantine.move_aside, directory)
         finally:
             lock.close()
@@ -310,7 +292,7 @@ class Node:
         await asyncio.to_thread(open_store.write_instance_id, kv, self._stored_identity)
         return kv
 
-    def _create_peer_endpoint(self, file: IdentityFile) -> PeerEndpoint:
+    def _create_peer_endpoint(self, file: IdentityFile, manager: WriteOnce[MembershipManager]) -> PeerEndpoint:
         certificates = self._security.peer_certificates
 
         def create_transport(identity: PeerIdentity, handlers: TransportHandlers) -> TcpTransport:
@@ -323,7 +305,7 @@ class Node:
             persist=lambda stored_identity: asyncio.to_thread(file.write, stored_identity),
             rpc=PeerRpcClient(PeerLimits(), certificates),
             create_transport=create_transport,
-            manager=self._services.map(lambda services: services.membership),
+            manager=manager,
         )
 
     def _create_http_server(self, app: HttpApp) -> HttpServer:
@@ -348,7 +330,7 @@ class Node:
         return origin.rstrip("/") + paths.PREFIX[:-1].decode()
 
     def _check_cluster(self) -> tuple[bool, str]:
-        services = self._services.value
+        services = self._services
         if services is None:
             wait_reason = self._peers.wait_reason if self._peers is not None else "starting"
             if isinstance(self._store, open_store.CorruptStore):

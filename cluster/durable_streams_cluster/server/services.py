@@ -1,4 +1,4 @@
-"""The parts of a node that need a cluster identity, and the gRPC listener that waits for them."""
+"""The parts of a node that need a cluster identity."""
 
 import asyncio
 import contextlib
@@ -6,67 +6,51 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from random import SystemRandom
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.admin.holds import HoldForwarder
-from durable_streams_cluster.admin.service import AdminBackend, AdminService
+from durable_streams_cluster.admin.service import AdminBackend
 from durable_streams_cluster.admin.shards import ShardAdmin, describe_remote_shard
 from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls, SingleShardCalls
-from durable_streams_cluster.auth.authenticator import Authenticator
-from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import DiskUnresponsive
-from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.common.version import __version__
-from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.features.interface import NodeContext
-from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
-from durable_streams_cluster.grpc_api.server import GrpcServer
+from durable_streams_cluster.grpc_api.handlers import StreamsBackend
 from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.http_api.whoami import build_whoami_routes
-from durable_streams_cluster.membership.endpoint import PeerEndpoint
-from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
 from durable_streams_cluster.membership.topology import TopologyPublisher
-from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.identity import ReplicaIdentity
-from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.routing.assignment import check_assignment
 from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
 from durable_streams_cluster.routing.messages import ShardStatus
 from durable_streams_cluster.routing.sharded_node import ShardedNode
-from durable_streams_cluster.server.features import APPEND_VALIDATORS, GRPC_SERVICES, build_node_features
-from durable_streams_cluster.server.readiness import Readiness, check_disk, check_leader, check_promoted
-from durable_streams_cluster.server.security import Security
-from durable_streams_cluster.server.sharding import build_sharded_node
+from durable_streams_cluster.server.core import NodeCore
+from durable_streams_cluster.server.features import FeatureSet
+from durable_streams_cluster.server.readiness import check_disk, check_leader, check_promoted
+from durable_streams_cluster.server.sharding import Peering, build_sharded_node
 from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage import data_dir
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_cluster.transport.interface import NullTransport
-
-if TYPE_CHECKING:
-    from durable_streams_cluster.telemetry.otel import SpanFactory
 
 log = logging.getLogger(__name__)
 
@@ -97,65 +81,53 @@ class HttpFrontend(Protocol):
 F = TypeVar("F", bound=HttpFrontend)
 
 
-class Peering(NamedTuple):
-    """The peer listener of a node, the outcome of its bootstrap or join, and its certificates for mutual TLS."""
-
-    endpoint: PeerEndpoint
-    joined: JoinResult
-    certificates: TlsReloader | None
-
-
 class NodeServices(Generic[F]):
     """The replica and everything that serves its streams. Built once, after the node has joined a cluster.
 
     Args:
-        config: The node's configuration.
+        core: The parts that were built before the join. The constructor connects them to these services.
+        config: The node's configuration, including the settings that depend on the store.
         kv: The open store. ``driver.close`` closes it.
         stored_identity: The node's identity.
-        authenticator: None disables authentication.
         peering: None on a node that cannot have peers (in-memory or embedded).
-        broadcaster: Carries the features' broadcast messages.
-        grpc_handlers: The handlers of the gRPC listener. They are drained together with HTTP.
-        admin: Serves the HTTP admin API, as it serves the gRPC one.
         client_address: The advertised gRPC address.
         http_extensions: Additions to the HTTP application, besides those of the features.
         create_frontend: Builds the HTTP frontend around the application.
         streams_url: Returns the URL prefix of streams at a frontend. Called only after the frontend is built.
-        readiness: Receives the replica's checks.
-        clock: The source of time.
-        metrics: Receives the collectors of these services.
         on_fatal: Called when the node cannot continue.
+
+    Attributes:
+        local: The streams of this node's shard.
+        streams: The streams of all shards.
+        shards: The calls to all shards.
+        sharded: The connection to the other shards, or None if there is only one.
     """
 
     def __init__(
         self,
         *,
+        core: NodeCore,
         config: Config,
         kv: Kv,
         stored_identity: StoredIdentity,
-        authenticator: Authenticator | None,
         peering: Peering | None,
-        broadcaster: Broadcaster,
-        grpc_handlers: StreamsHandlers,
-        admin: AdminService,
         client_address: str,
         http_extensions: Sequence[HttpExtension],
         create_frontend: Callable[[HttpApp], F],
         streams_url: Callable[[F], str],
-        readiness: Readiness,
-        clock: SystemClock,
-        metrics: Metrics,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
+        environment, authenticator, metrics = core.environment, core.authenticator, core.metrics
+        readiness, broadcaster, admin = core.readiness, core.broadcaster, core.admin
         self._config = config
-        self._clock = clock
-        self._grpc_handlers = grpc_handlers
+        clock = self._clock = environment.clock
+        grpc_handlers = self._grpc_handlers = core.grpc_handlers
         self._background_task: asyncio.Task[None] | None = None
         self._has_caught_up = False
         """Whether the replica has applied everything that was acknowledged before this start."""
         endpoint = self._endpoint = peering.endpoint if peering is not None else None
 
-        rng = SystemRandom()
+        rng = environment.rng
         identity = ReplicaIdentity(
             node=stored_identity.node,
             initial_membership=stored_identity.initial_membership,
@@ -164,8 +136,9 @@ class NodeServices(Generic[F]):
             instance_id=stored_identity.instance_id,
         )
         driver = self.driver = Driver(
-            replica=Replica(identity, kv, Now(clock.monotonic_ms(), clock.wall_ms()), random=rng.randrange),
+            replica=environment.create_replica(identity, kv, Now(clock.monotonic_ms(), clock.wall_ms())),
             kv=kv,
+            disk=environment.create_disk(kv, asyncio.get_running_loop()),
             clock=clock,
             limits=config.limits,
             metrics=metrics,
@@ -184,7 +157,7 @@ class NodeServices(Generic[F]):
                 config.limits,
                 policies=config.policies,
                 authenticator=authenticator,
-                validators=APPEND_VALIDATORS,
+                validators=[validator for feature in environment.features for validator in feature.append_validators],
                 shards=shards,
             )
 
@@ -199,9 +172,7 @@ class NodeServices(Generic[F]):
             sharded = build_sharded_node(
                 config=config,
                 driver=driver,
-                joined=peering.joined,
-                transport=peering.endpoint.transport,
-                certificates=peering.certificates,
+                peering=peering,
                 client_address=client_address,
                 build_local=build_local,
                 budget=grpc_handlers.budget,
@@ -211,26 +182,25 @@ class NodeServices(Generic[F]):
             )
             shards, streams, local = sharded.calls, sharded.router, sharded.local
             readiness.checks["shard"] = sharded.check_assigned
-        self._sharded, self._shards, self._local = sharded, shards, local
+        self.sharded, self.shards, self.local, self.streams = sharded, shards, local, streams
         metrics.register(local.leases.collect_metrics)
-        features = self.features = build_node_features(
-            NodeContext(
-                config=config,
-                streams=streams,
-                local=local,
-                shards=shards,
-                group=driver.group,
-                authenticator=authenticator,
-                base_url=lambda: streams_url(self.frontend),
-                clock=clock,
-                rng=rng,
-                metrics=metrics,
-                supervisor=driver.supervisor,
-                publish=partial(broadcaster.publish, self),
-            )
+        context = NodeContext(
+            config=config,
+            streams=streams,
+            local=local,
+            shards=shards,
+            group=driver.group,
+            authenticator=authenticator,
+            base_url=lambda: streams_url(self.frontend),
+            clock=clock,
+            rng=rng,
+            metrics=metrics,
+            supervisor=driver.supervisor,
+            publish=partial(broadcaster.publish, self),
         )
+        features = self.features = FeatureSet(feature.on_node(context) for feature in environment.features)
         broadcaster.subscribe(self, features.deliver)
-        self._background = BackgroundTasks(
+        self.background = BackgroundTasks(
             driver.group,
             local,
             end_live_reads=self._end_live_reads,
@@ -266,7 +236,7 @@ class NodeServices(Generic[F]):
         self._gateway_links = LinkServer(
             self._gateway_link_status, config.limits, grpc_handlers.budget, metrics, use_trace_parent
         )
-        self.grpc_backend = StreamsBackend(
+        grpc_backend = StreamsBackend(
             streams=streams,
             links=self._gateway_links,
             topology=TopologyPublisher(
@@ -301,7 +271,7 @@ class NodeServices(Generic[F]):
             )
             if isinstance(kv, RocksKv):
                 checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity)
-        self.admin_backend = AdminBackend(
+        admin_backend = AdminBackend(
             shards=ShardAdmin(
                 shards=shards,
                 reporter=status,
@@ -321,6 +291,11 @@ class NodeServices(Generic[F]):
                 "disk": lambda: check_disk(driver.status()),
             }
         )
+        if self.membership is not None:
+            core.membership.set(self.membership)
+        core.admin_backend.set(admin_backend)
+        core.grpc_backend.set(grpc_backend)
+        core.feature_handlers.set(features.rpc_handlers)
 
     async def start(self) -> None:
         """Replay the log and accept HTTP requests. Return once there is a leader and the replica has caught up.
@@ -330,9 +305,9 @@ class NodeServices(Generic[F]):
         """
         if self.membership is not None:
             self.membership.start()
-        await self.driver.start(self._local.expiry)
+        await self.driver.start(self.local.expiry)
         # The wait for a leader is unbounded. Meanwhile, requests must time out and freed disk space must be noticed.
-        self._background_task = asyncio.create_task(self._background.run(), name="background")
+        self._background_task = asyncio.create_task(self.background.run(), name="background")
         await self.frontend.start()
         try:
             async with asyncio.timeout(SLOW_START_S):
@@ -340,8 +315,8 @@ class NodeServices(Generic[F]):
         except TimeoutError:
             if not self.driver.status().removal_notice:
                 has_leader, reason = self._check_leader()
-                if has_leader and self._sharded is not None:
-                    reason = self._sharded.check_assigned()[1]
+                if has_leader and self.sharded is not None:
+                    reason = self.sharded.check_assigned()[1]
                 log.warning("not serving requests yet", extra={"fields": {"reason": reason}})
             await self._wait_until_serving()
         # A node that has just joined learns only now which shard its cluster is.
@@ -349,8 +324,8 @@ class NodeServices(Generic[F]):
         self._has_caught_up = True
 
     async def _wait_until_serving(self) -> None:
-        if self._sharded is not None:
-            await self._sharded.wait_until_assigned()
+        if self.sharded is not None:
+            await self.sharded.wait_until_assigned()
         await self.driver.wait_until_serving()
 
     async def drain(self) -> None:
@@ -362,8 +337,8 @@ class NodeServices(Generic[F]):
 
         await self.driver.transfer_leadership()
         self.driver.begin_shutdown()
-        if self._sharded is not None:
-            self._sharded.drain()
+        if self.sharded is not None:
+            self.sharded.drain()
         healthy = self.driver.failure is None
         # Without a quorum, requests would outlast the deadline. Send them an error before their connections close.
         budget_s = remaining_s()
@@ -381,15 +356,15 @@ class NodeServices(Generic[F]):
         pending.append(self.features.drain(remaining_s() if healthy else 0))
         await asyncio.gather(*pending)
         if healthy:
-            if self._sharded is not None:
+            if self.sharded is not None:
                 await self.driver.transfer_leadership()  # The balancer may have chosen this node in the meantime.
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.driver.drain(), remaining_s())
         fail_waiting.cancel()
         if self._background_task is not None:
             self._background_task.cancel()
-        if self._sharded is not None:
-            await self._sharded.aclose(remaining_s() if healthy else 0)
+        if self.sharded is not None:
+            await self.sharded.aclose(remaining_s() if healthy else 0)
         await self.features.aclose()
         await self.frontend.stop()
 
@@ -406,20 +381,20 @@ class NodeServices(Generic[F]):
         """End the live reads that depend on the local replica. Those of other shards continue."""
 
         def is_local(path: str) -> bool:
-            return self._shards.slots.shard_of(path) == self._shards.shard
+            return self.shards.slots.shard_of(path) == self.shards.shard
 
         self.app.live.end(is_local)
         self._grpc_handlers.follow_registry.end_affected(is_local)
         for link in self._gateway_links.links:
-            if link.shard == self._shards.shard:
+            if link.shard == self.shards.shard:
                 link.drain()
 
     def _gateway_link_status(self, shard: int) -> ShardStatus:
-        if shard != self._shards.shard:
-            return self._sharded.forwarding_status(shard) if self._sharded is not None else UNAVAILABLE
+        if shard != self.shards.shard:
+            return self.sharded.forwarding_status(shard) if self.sharded is not None else UNAVAILABLE
         peers = self._endpoint.transport.client_addresses if self._endpoint is not None else {}
         addresses = {**peers, self.driver.identity.node: self._client_address}
-        return member_status(self.driver.group, self._local, lambda node: addresses.get(node, ""))
+        return member_status(self.driver.group, self.local, lambda node: addresses.get(node, ""))
 
     def _check_leader(self) -> tuple[bool, str]:
         if self.driver.failure is not None:
@@ -434,40 +409,6 @@ class NodeServices(Generic[F]):
         if not self._has_caught_up:
             return False, "starting: catching up with previously acknowledged writes"
         return check_promoted(self.driver.status(), self.driver.identity.node)
-
-
-def build_grpc_server(
-    *,
-    config: Config,
-    security: Security,
-    services: WriteOnce[NodeServices[Any]],
-    admin: AdminService,
-    broadcaster: Broadcaster,
-    readiness: Readiness,
-    metrics: Metrics,
-    span_factory: "SpanFactory | None",
-) -> GrpcServer:
-    """Build a node's gRPC listener. It can start before ``services`` is resolved."""
-    return GrpcServer(
-        config.listen.grpc,
-        authenticator=security.authenticator,
-        certificates=security.client_certificates,
-        streams=StreamsHandlers(
-            backend=services.map(lambda built: built.grpc_backend),
-            broadcaster=broadcaster,
-            budget=ResponseBudget(config.limits),
-            limits=config.limits,
-            metrics=metrics,
-            span_factory=span_factory,
-        ),
-        admin=admin,
-        feature_services=GRPC_SERVICES,
-        feature_handlers=services.map(lambda built: built.features.rpc_handlers),
-        is_ready=readiness.is_ready,
-        limits=GrpcLimits.from_limits(config.limits),
-        metrics=metrics,
-        shared_address=config.listen.shared_grpc,
-    )
 
 
 async def close_store(services: NodeServices[Any] | None, kv: Kv | None) -> None:

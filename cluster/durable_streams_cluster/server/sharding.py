@@ -1,38 +1,49 @@
-"""The construction of a ``ShardedNode`` on the peer port and the data directory of a real process."""
+"""The construction of a ``ShardedNode`` on a node's peer listener."""
 
 from collections.abc import Callable
-from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.common.limits import PeerLimits
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
-from durable_streams_cluster.net.tls import TlsReloader
+from durable_streams_cluster.routing.channel import Dialer
 from durable_streams_cluster.routing.directory import ShardMember
-from durable_streams_cluster.routing.directory_cache import DirectoryFile
-from durable_streams_cluster.routing.peer_link import PeerLinkAcceptor, PeerLinkDialer
+from durable_streams_cluster.routing.directory_cache import DirectoryCache
+from durable_streams_cluster.routing.peer_link import PeerLinkAcceptor
 from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.interface import PeerTransport
 
 if TYPE_CHECKING:
     from durable_streams_cluster.telemetry.otel import SpanFactory
+
+
+class Peering(NamedTuple):
+    """The connections of a node to other nodes.
+
+    Attributes:
+        endpoint: The peer listener.
+        joined: The outcome of the node's bootstrap or join.
+        create_dialer: See ``ShardedNode``. Unused if there is only one shard.
+        directory_cache: Keeps the shard directory across restarts. Unused if there is only one shard.
+    """
+
+    endpoint: PeerEndpoint
+    joined: JoinResult
+    create_dialer: Callable[[int, Callable[[], str]], Dialer]
+    directory_cache: DirectoryCache
 
 
 def build_sharded_node(
     *,
     config: Config,
     driver: Driver,
-    joined: JoinResult,
-    transport: PeerTransport,
-    certificates: TlsReloader | None,
+    peering: Peering,
     client_address: str,
     build_local: Callable[[ShardCalls], LocalStreamService],
     budget: ResponseBudget,
@@ -40,7 +51,8 @@ def build_sharded_node(
     span_factory: "SpanFactory | None",
     on_fatal: Callable[[ConfigError], None],
 ) -> ShardedNode:
-    """Build the node's connection to the other shards, and accept their links on ``transport``."""
+    """Build the node's connection to the other shards, and accept their links on the peer port."""
+    joined, transport = peering.joined, peering.endpoint.transport
     own_name = joined.stored_identity.node
     own = ShardMember(own_name, joined.address, client_address, machine=config.machine)
 
@@ -58,8 +70,8 @@ def build_sharded_node(
         driver=driver,
         build_local=build_local,
         connected_members=connected_members,
-        create_dialer=partial(PeerLinkDialer, limits=PeerLimits(), certificates=certificates),
-        cache=DirectoryFile(Path(config.data_dir)),
+        create_dialer=peering.create_dialer,
+        cache=peering.directory_cache,
         limits=config.limits,
         budget=budget,
         metrics=metrics,

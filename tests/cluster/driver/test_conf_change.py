@@ -8,18 +8,15 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import AddLearner, Member, Membership, Remove
 from durable_streams_cluster.replica.conf_change import ConfChangeRequest, ConfChangeResult
 from durable_streams_cluster.transport.send_queue import Lane
-from tests.support.virtual_time_node import start_node
+from tests.support.virtual_time_node import NoPeers, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
 N4, N5 = NodeId("n4"), NodeId("n5")
 
 
-class UnreachableTransport:
+class UnreachableTransport(NoPeers):
     """A transport on which every send fails, as if the added members were not running yet."""
-
-    def transferring_peers(self) -> tuple[NodeId, ...]:
-        return ()
 
     def send(self, to: NodeId, payload: bytes, lane: Lane) -> bool:
         return False

@@ -14,19 +14,14 @@ from durable_streams_cluster.streams.commands import Delete, Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, start_leader
 from tests.support.metrics import scrape
-from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, create, start_node
+from tests.support.virtual_time_node import SimulatedClock, StallingKv, append, create, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
 
-def register_collector(world: World) -> Metrics:
-    world.metrics.register(DriverCollector(world.driver, kv=world.kv, clock=world.clock, cluster="c-1").collect)
-    return world.metrics
-
-
 async def test_single_node_reports_leadership_and_advancing_indexes() -> None:
     world = await start_node()
-    metrics = register_collector(world)
+    metrics = world.metrics
     before = scrape(metrics)
     assert [before[f"raft_{name}{{}}"] for name in ("is_leader", "has_leader", "is_voter", "voters")] == [1] * 4
     assert (before["cluster_info{cluster=c-1,node=n1}"], before["storage_durable{}"]) == (1, 0)
@@ -44,7 +39,7 @@ async def test_reports_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
     world = await start_node()
     disk = {"free_bytes": 7, "size_bytes": 9, "reserve_bytes": 8, "writes_rejected": 1}
     monkeypatch.setattr(world.driver.space, "metrics", lambda: disk)
-    samples = scrape(register_collector(world))
+    samples = scrape(world.metrics)
     assert {name: samples[f"disk_{name}{{}}"] for name in disk} == disk
 
 
@@ -64,7 +59,7 @@ async def test_leader_reports_follower_lag() -> None:
 
 async def test_counts_replica_events() -> None:
     world = await start_node()
-    metrics = register_collector(world)
+    metrics = world.metrics
     last = EntryId(Term(1), Index(9))
     for event in (
         LeaderChanged(NodeId("n2"), Term(2)),
@@ -76,7 +71,7 @@ async def test_counts_replica_events() -> None:
         for listener in world.driver._ready_loop._listeners:
             listener(event)
     expected = {
-        "leader_changes": 2,
+        "leader_changes": 3,  # Including the election at startup.
         "snapshots_sent": 1,
         "snapshots_sent_bytes": 1000,
         "snapshots_installed": 1,
@@ -88,7 +83,7 @@ async def test_counts_replica_events() -> None:
 
 async def test_counts_streams_without_soft_deleted_ones() -> None:
     world = await start_node()
-    metrics = register_collector(world)
+    metrics = world.metrics
     for path in ("a", "a", "b", f"{RESERVED_PREFIX}yjs/doc"):
         await world.streams.submit(create(path))
     await world.streams.submit(create("fork", fork=Fork("a", None, 0)))

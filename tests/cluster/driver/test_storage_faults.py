@@ -18,7 +18,6 @@ from tests.support.virtual_time_node import (
     StallingKv,
     World,
     append,
-    background_tasks,
     content,
     create,
     settle,
@@ -108,7 +107,7 @@ async def test_ttl_expires_despite_repeated_crashes() -> None:
     world = await start_node(kv)
     await world.streams.submit(create("s", ttl_s=60))
     for _ in range(9):
-        task = asyncio.ensure_future(background_tasks(world).run())
+        task = asyncio.ensure_future(world.services.background.run())
         await asyncio.sleep(driver_module.RECORD_TIME_INTERVAL_S + 2)
         task.cancel()
         await settle()
@@ -226,7 +225,7 @@ async def test_failed_read_preserves_earlier_ttl_renewal() -> None:
 async def test_unreadable_expiry_index_stops_node() -> None:
     """Otherwise an idle node would keep running without ever reporting the failure."""
     world = await start_node(UnreadableKv())
-    task = asyncio.ensure_future(background_tasks(world).run())
+    task = asyncio.ensure_future(world.services.background.run())
     world.kv.broken = True
     await asyncio.sleep(2)
     assert len(world.fatal) == 1

@@ -2,11 +2,11 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 from collections.abc import AsyncIterator
 from functools import partial
 from itertools import count
-from random import Random
 from types import SimpleNamespace
 from typing import cast
 
@@ -17,16 +17,12 @@ from durable_streams_client.state.events import build_change
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import WrongShard
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.features.proxy.metadata import body_path, metadata_path
 from durable_streams_cluster.features.state import wiring as state
 from durable_streams_cluster.features.yjs import wiring as yjs
 from durable_streams_cluster.features.yjs.paths import Document
-from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay
-from durable_streams_cluster.server.features import FeatureSet
 from durable_streams_cluster.streams.commands import LeaseTerms, RenewLease
 from durable_streams_cluster.streams.outcomes import LeaseExpired, LeaseRenewed
-from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto import lib0
 from tests.client.yjs.writers import Writer, contents
 from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess
@@ -40,7 +36,6 @@ pytestmark = pytest.mark.loop("virtual")
 
 CONFIG = Config.from_arguments(
     {
-        "in-memory": True,
         "yjs.compaction-threshold": 1500,
         "prefixes": "rooms/ compact-state=2KiB validate-state-events=on",
     }
@@ -52,26 +47,7 @@ class FeatureNode:
     """A shard's node with the Yjs and state features."""
 
     def __init__(self, node: ShardNode) -> None:
-        world, broadcaster = node.world, Broadcaster(None)
-        context = NodeContext(
-            authenticator=None,
-            config=CONFIG,
-            streams=node.router,
-            local=node.local,
-            shards=node.calls,
-            group=node.group,
-            base_url=str,
-            clock=world.clock,
-            rng=Random(1),
-            metrics=world.metrics,
-            supervisor=node.group.supervisor,
-            publish=partial(broadcaster.publish, self),
-        )
-        self.features = FeatureSet(wiring.FEATURE.on_node(context) for wiring in (yjs, state))
-        broadcaster.subscribe(self, self.features.deliver)
-        self._app = http_app(node.router, world.limits, world.clock, world.metrics, extensions=self.features.http)
-        tasks = {"relay": BroadcastRelay(broadcaster, node.calls).run, **self.features.tasks}
-        self.task = asyncio.create_task(node.group.supervisor.run_all(tasks))
+        self.features, self._app = node.world.services.features, node.app
 
     async def request(
         self, line: str, body: bytes = b"", content_type: str = "application/octet-stream"
@@ -86,16 +62,9 @@ class FeatureNode:
 
 @contextlib.asynccontextmanager
 async def running_features() -> AsyncIterator[tuple[Deployment, list[FeatureNode]]]:
-    async with running_shards(3, policies=CONFIG.policies, validators=[state.validate_events]) as deployment:
-        nodes = [FeatureNode(node) for node in deployment.shards]
-        yield deployment, nodes
-        for node in nodes:
-            node.task.cancel()
-
-
-@pytest.fixture(autouse=True)
-def _merge_inline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(yjs, "MergePool", InlineMerger)
+    inline_yjs = dataclasses.replace(yjs.FEATURE, on_node=partial(yjs.build_on_node, create_pool=InlineMerger))
+    async with running_shards(3, config=CONFIG, features=[inline_yjs, state.FEATURE]) as deployment:
+        yield deployment, [FeatureNode(node) for node in deployment.shards]
 
 
 def document_on(deployment: Deployment, shard: int) -> tuple[Document, str]:

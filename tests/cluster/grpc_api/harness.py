@@ -10,12 +10,10 @@ import pytest
 
 from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
 from durable_streams_cluster.common.write_once import WriteOnce
-from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
@@ -24,7 +22,6 @@ from durable_streams_cluster.membership.topology import TopologyPublisher
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.link_status import member_status
-from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.otel import SpanFactory
@@ -140,18 +137,7 @@ async def grpc_node(
     **overrides: Any,
 ) -> AsyncIterator[GrpcNode]:
     """Start a node with a gRPC listener. The stub uses plaintext, so it is unusable if ``certificates`` is set."""
-    world = await start_node(limits=limits, span_factory=span_factory)
-    if authenticator is not None:
-        world.replace_streams(
-            LocalStreamService(
-                world.driver.group,
-                limits,
-                policies=Policies({}),
-                authenticator=authenticator,
-                validators=(),
-                shards=SingleShardCalls(),
-            )
-        )
+    world = await start_node(limits=limits, span_factory=span_factory, authenticator=authenticator)
     backend = WriteOnce[StreamsBackend]()
     handlers = handlers_for(world, backend, span_factory)
     listener = grpc_server(

@@ -4,13 +4,10 @@ import json
 
 import pytest
 
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.scopes import OPERATIONS
-from durable_streams_cluster.config.prefix_policies import Policies
-from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import POLICY, SIGNING_KEY, mint_token
@@ -36,16 +33,7 @@ class AuthenticatedApp:
         self.authenticator = Authenticator(
             parse(policy), JwksCache(fail_fetch, world.clock), world.clock, Supervisor(Metrics())
         )
-        world.replace_streams(
-            LocalStreamService(
-                world.driver.group,
-                world.limits,
-                policies=Policies({}),
-                authenticator=self.authenticator,
-                validators=(),
-                shards=SingleShardCalls(),
-            )
-        )
+        world.enforce_quotas(self.authenticator)
         self.app = http_app(world.streams, world.limits, world.clock, Metrics(), authenticator=self.authenticator)
 
     def begin(self, request: str, scope: str | None = None, **claims: object) -> Exchange:

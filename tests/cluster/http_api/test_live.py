@@ -12,7 +12,7 @@ from durable_streams_cluster.driver.handle import ISOLATION_TICKS
 from durable_streams_cluster.streams.offsets import Offset
 from tests.regression.http_helpers import close, last_control_event, long_poll, post, put, sse, sse_data, summarize
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import World, background_tasks, settle, start_node
+from tests.support.virtual_time_node import World, settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -63,7 +63,7 @@ async def start_live_reads() -> tuple[World, asyncio.Future[None], Exchange, Exc
     """Start a node with its background tasks, an SSE read and a long-poll."""
     world = await start_node()
     await put(world, "s", "one")
-    tasks = background_tasks(world)
+    tasks = world.services.background
     return world, asyncio.ensure_future(tasks.run()), await sse(world, "s"), await long_poll(world, "s")
 
 

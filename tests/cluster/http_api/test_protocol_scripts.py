@@ -148,7 +148,7 @@ class ScriptRunner:
             exchange.disconnect()
         self._runner.run(settle())
         assert all(exchange.done for exchange, _ in self._open_requests.values())
-        assert self._world.metrics.live_readers == {"long-poll": 0, "sse": 0}
+        assert not any(self._world.metrics.live_readers.values())
 
 
 @pytest.mark.parametrize("path", scripts(__file__, "*.http.txt"), ids=lambda path: path.name.partition(".")[0])

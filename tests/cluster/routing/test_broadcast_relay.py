@@ -4,21 +4,19 @@ import asyncio
 
 import pytest
 
-from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay
-from durable_streams_cluster.transport.broadcast import MAX_BATCH_BYTES, Broadcaster
+from durable_streams_cluster.transport.broadcast import MAX_BATCH_BYTES
 from tests.support.sharded import ShardNode, running_shards
 
 pytestmark = pytest.mark.loop("virtual")
 
 
 class RelayedNode:
-    """A node's broadcaster and relay, with what its subscribers and its peers have received."""
+    """A node's broadcaster, with what its subscribers and its peers have received."""
 
     def __init__(self, node: ShardNode) -> None:
-        self.received, self.sent_to_peers = list[bytes](), list[bytes]()
-        self.broadcaster = Broadcaster(self.sent_to_peers.append)
+        self.received, self.sent_to_peers = list[bytes](), node.transport.broadcasts
+        self.broadcaster = node.world.core.broadcaster
         self.broadcaster.subscribe(self, lambda _topic, payload: self.received.append(payload))
-        self._task = asyncio.create_task(BroadcastRelay(self.broadcaster, node.calls).run())
 
     def publish(self, payload: bytes) -> None:
         self.broadcaster.publish(self, "topic", payload)

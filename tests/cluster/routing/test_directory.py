@@ -81,12 +81,12 @@ def test_file_keeps_the_directory_and_ignores_damage(tmp_path: Path) -> None:
 
 async def test_topology_follows_addresses_and_leaders_of_other_shards() -> None:
     async with running_shards(3) as deployment:
-        observer, moved = deployment.shards[1].sharded, deployment.shards[2]
+        observer = deployment.shards[1].sharded
         reports = [observer.describe()]
         observer.subscribe(lambda: reports.append(observer.describe()))
         assert (reports[0].deployment, reports[0].shard) == ("c0", 1)
-        assert [shard.leader for shard in reports[0].shards] == [moved.member.node] * 3
-        moved.member = replace(moved.member, client_address="moved:2")
+        assert [shard.leader for shard in reports[0].shards] == ["n1"] * 3
+        await deployment.restart(2, client_address="moved:2")
         await asyncio.sleep(2)
         assert reports[-1].shards[2].nodes[0].target == "moved:2"
         deployment.cut(2)

@@ -225,8 +225,8 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
         await asyncio.wait_for(gateway.start(ready.append), TIMEOUT_S)
 
         assert security.authenticator is not None
-        assert node._services.value is not None
-        apps = {"node": node._services.value.app, "gateway": gateway.app}
+        assert node._services is not None
+        apps = {"node": node._services.app, "gateway": gateway.app}
         deployment = Deployment(security.authenticator, apps, ready[0], ready[1], upstream_url)
         stack.push_async_callback(deployment.http.aclose)
         for channel in deployment.channels.values():

@@ -14,12 +14,12 @@ from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.http_api.app import HttpApp
+from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.embedded import _Run
 from durable_streams_cluster.server.features import GRPC_SERVICES
 from durable_streams_cluster.server.gateway import Gateway
 from durable_streams_cluster.server.node import Node, open_node
 from durable_streams_cluster.server.security import Security
-from durable_streams_cluster.server.services import NodeServices
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
@@ -37,7 +37,7 @@ SERVICES = (streams_pb2.DESCRIPTOR.services_by_name["Streams"], admin_pb2.DESCRI
     [
         (GrpcServer, "authenticator"),
         (HttpApp, "authenticator"),
-        (NodeServices, "authenticator"),
+        (NodeCore, "authenticator"),
         (LocalStreamService, "authenticator"),
         (Node, "security"),
         (Gateway, "security"),

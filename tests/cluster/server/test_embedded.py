@@ -275,7 +275,7 @@ async def node_with_hung_fsync(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     async with node:
         await send_request(node, PUT)
         assert node._run is not None
-        driver = node._run._services.value.driver
+        driver = node._run._services.driver
         driver._disk.sync = lambda *_, **__: None  # type: ignore[method-assign]
         yield node, lambda: driver.fail(StorageError("the disk is gone"))
 
@@ -324,7 +324,7 @@ async def test_exit_raises_if_disk_hangs() -> None:
     node = EmbeddedNode(None)
     await node.__aenter__()
     assert node._run is not None
-    driver = node._run._services.value.driver
+    driver = node._run._services.driver
     close, driver.close = driver.close, lambda: False  # type: ignore[method-assign]
     with pytest.raises(DiskUnresponsive):
         await node.__aexit__(None, None, None)

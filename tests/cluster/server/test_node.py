@@ -86,8 +86,8 @@ async def test_runtime_corruption_reports_one_matching_next_step(
 
     async def start_and_fail(node: Node, on_ready: Callable[[Addresses], None]) -> None:
         await start(node, on_ready)
-        assert node._services.value is not None
-        node._services.value.driver.fail(CorruptData("9.sst is damaged. Next step: put back a copy"))
+        assert node._services is not None
+        node._services.driver.fail(CorruptData("9.sst is damaged. Next step: put back a copy"))
 
     monkeypatch.setattr(Node, "start", start_and_fail)
     monkeypatch.setattr(Node, "has_peers", has_peers)
@@ -115,19 +115,19 @@ async def test_grpc_health_follows_readiness_and_fails_on_drain() -> None:
     async with grpc.aio.insecure_channel(str((await ready).grpc)) as channel:
         stub: Any = HealthStub(channel)
         assert (await stub.Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
-        node._readiness.checks["disk"] = lambda: (False, "almost full")
+        node._core.readiness.checks["disk"] = lambda: (False, "almost full")
         assert (await stub.Check(HealthCheckRequest())).status == HealthCheckResponse.NOT_SERVING
-        del node._readiness.checks["disk"]
+        del node._core.readiness.checks["disk"]
         watch = stub.Watch(HealthCheckRequest())
         assert (await watch.read()).status == HealthCheckResponse.SERVING
-        assert node._services.value is not None
-        drain, statuses = node._services.value.drain, []
+        assert node._services is not None
+        drain, statuses = node._services.drain, []
 
         async def draining() -> None:
             statuses.append((await watch.read()).status)
             await drain()
 
-        node._services.value.drain = draining  # type: ignore[method-assign]
+        node._services.drain = draining  # type: ignore[method-assign]
         await node.stop()
         assert statuses == [HealthCheckResponse.NOT_SERVING]
         assert await watch.read() is grpc.aio.EOF

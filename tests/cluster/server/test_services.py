@@ -10,27 +10,26 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import httpx
 import pytest
 
-from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.driver import driver as driver_module
 from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.raft import DiskPressure, Member
 from durable_streams_cluster.raft.messages import Heartbeat
 from durable_streams_cluster.replica.messages import Envelope, ForwardedBatch
+from durable_streams_cluster.server.core import NodeCore
+from durable_streams_cluster.server.environment import Environment
 from durable_streams_cluster.server.readiness import Readiness
-from durable_streams_cluster.server.services import MIN_DRAIN_STEP_S, NodeServices, Peering
+from durable_streams_cluster.server.services import MIN_DRAIN_STEP_S, NodeServices
+from durable_streams_cluster.server.sharding import Peering
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv, SpaceReport
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.transport import codec
-from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_cluster.transport.interface import NullTransport, Transport
 from durable_streams_cluster.transport.send_queue import Lane
-from tests.cluster.grpc_api.harness import unjoined_handlers
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, FakeFollowers
 from tests.support.http_stack import http_server
 from tests.support.virtual_time_node import SimulatedClock, SimulatedDisk, StallingKv
@@ -62,31 +61,31 @@ def build(
     config: Config,
     kv: Kv,
     transport: Transport,
-    clock: Any,
+    environment: Environment,
     create_frontend: Callable[..., Any],
     *,
     connected: Collection[NodeId] = (),
     readiness: Readiness | None = None,
 ) -> NodeServices:
     endpoint = Mock(transport=MagicMock(send=transport.send, is_connected=connected.__contains__), persist=AsyncMock())
+    core = NodeCore(
+        config=config,
+        environment=environment,
+        authenticator=None,
+        metrics=Metrics(),
+        readiness=readiness or Readiness({}),
+    )
+    joined = JoinResult(stored_identity=STORED_IDENTITY, address="n1:1", members={}, seeds=())
     return NodeServices(
+        core=core,
         config=config,
         kv=kv,
         stored_identity=STORED_IDENTITY,
-        authenticator=None,
-        peering=Peering(
-            endpoint, JoinResult(stored_identity=STORED_IDENTITY, address="n1:1", members={}, seeds=()), None
-        ),
-        broadcaster=Broadcaster(None),
-        grpc_handlers=unjoined_handlers(),
-        admin=Mock(),
+        peering=Peering(endpoint, joined, Mock(), Mock()),
         client_address="",
         http_extensions=[],
         create_frontend=create_frontend,
         streams_url=str,
-        readiness=readiness or Readiness({}),
-        clock=clock,
-        metrics=Metrics(),
         on_fatal=lambda _: None,
     )
 
@@ -96,7 +95,7 @@ def one_of_three(transport: Transport, **limits: float) -> tuple[NodeServices, H
     config = Config.load({}, {}, None)
     config = replace(config, limits=replace(config.limits, **limits))
     services = build(
-        config, MemoryKv(), transport, SystemClock(), lambda app: http_server(app, "127.0.0.1", 0, config.limits)
+        config, MemoryKv(), transport, Environment(), lambda app: http_server(app, "127.0.0.1", 0, config.limits)
     )
     return services, services.frontend
 
@@ -134,7 +133,7 @@ async def start_as_follower(services: NodeServices, http: HttpServer) -> tuple[a
 async def test_suggests_quorum_loss_only_if_majority_is_unreachable(connected: list[NodeId], advice: str) -> None:
     config, readiness = Config.load({}, {}, None), Readiness({})
     services = build(
-        config, MemoryKv(), SilentTransport(), SystemClock(), Mock(), connected=connected, readiness=readiness
+        config, MemoryKv(), SilentTransport(), Environment(), Mock(), connected=connected, readiness=readiness
     )
     assert f"no leader (a majority of n1, n2, n3 {advice}" in readiness.checks["leader"]()[1]
     assert services.driver.close()
@@ -204,12 +203,9 @@ async def simulated_services(kv: StallingKv) -> AsyncIterator[NodeServices]:
     config = Config.load({}, {}, None)
     followers = FakeFollowers()
     followers.disconnected = {FIRST_PEER, SECOND_PEER}
-    real_disk, driver_module.Disk = driver_module.Disk, SimulatedDisk  # type: ignore[misc, assignment]
-    try:
-        # A real listener resolves its address in a thread, and virtual time would jump meanwhile.
-        services = build(config, kv, followers, SimulatedClock(), lambda _: AsyncMock())
-    finally:
-        driver_module.Disk = real_disk  # type: ignore[misc]
+    environment = Environment(clock=SimulatedClock(), create_disk=SimulatedDisk)  # type: ignore[arg-type]
+    # A real listener resolves its address in a thread, and virtual time would jump meanwhile.
+    services = build(config, kv, followers, environment, lambda _: AsyncMock())
     start = asyncio.ensure_future(services.start())
     try:
         await asyncio.sleep(0.1)

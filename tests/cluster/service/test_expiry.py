@@ -20,7 +20,6 @@ from tests.support.fake_followers import FIRST_PEER, start_leader
 from tests.support.virtual_time_node import (
     StallingKv,
     append,
-    background_tasks,
     content,
     create,
     start_node,
@@ -105,13 +104,13 @@ async def test_background_task_expires_idle_streams() -> None:
     await asyncio.sleep(9)
     await world.streams.submit(append("s0"))
     await asyncio.sleep(1)
-    await background_tasks(world).expire_streams()
+    await world.services.background.expire_streams()
     view = world.driver.replica.store.committed
     assert [number for number in range(20) if view.find(f"s{number}") is not None] == [0]
     assert view.find("wall") is None
     assert view.find("kept") is not None
     await asyncio.sleep(9)
-    await background_tasks(world).expire_streams()
+    await world.services.background.expire_streams()
     assert view.find("s0") is None, "the first round rescheduled its expiry entry"
 
 
@@ -129,7 +128,7 @@ async def test_streams_in_grace_period_do_not_block_expiry_of_others(
     await asyncio.sleep(50)
     await restarted.streams.submit(create("c", ttl_s=52))
     await asyncio.sleep(53)
-    tasks = background_tasks(restarted)
+    tasks = restarted.services.background
     for _ in range(3):
         await tasks.expire_streams()
     view = restarted.driver.replica.store.committed
@@ -143,7 +142,7 @@ async def test_prunes_renewals_of_streams_deleted_through_other_nodes() -> None:
         await world.streams.submit(create(path, ttl_s=100))
         await world.streams.read(path, OffsetSentinel.NOW)
     await world.driver.group.propose(Delete("gone"), 100)
-    await background_tasks(world).expire_streams()
+    await world.services.background.expire_streams()
     assert len(world.streams.expiry._renewed) == 1
 
 
@@ -152,17 +151,17 @@ async def test_wall_clock_jump_expires_nothing_until_trusted() -> None:
     await world.streams.submit(create("ttl", ttl_s=10_000))
     await world.streams.submit(create("date", expires_at_ms=world.clock.wall_ms() + 3_600_000))
     world.clock.wall_offset_ms = -7_200_000
-    await background_tasks(world).expire_streams()
+    await world.services.background.expire_streams()
     assert await stream_exists(world, "ttl")
     assert await stream_exists(world, "date")
     world.clock.wall_offset_ms = 3_600_000
-    await background_tasks(world).expire_streams()
+    await world.services.background.expire_streams()
     assert await stream_exists(world, "date")
     await asyncio.sleep(599)
     assert await stream_exists(world, "date")
     await asyncio.sleep(1)
     assert not await stream_exists(world, "date"), "a wall clock that is stable for ten minutes is trusted"
-    await background_tasks(world).expire_streams()
+    await world.services.background.expire_streams()
     assert await stream_exists(world, "ttl"), "TTLs do not depend on the wall clock"
 
 
@@ -236,7 +235,7 @@ async def test_single_node_raises_feature_level() -> None:
     world = await start_node()
     levels = world.driver.replica.levels
     levels.supported += 1
-    running = asyncio.ensure_future(background_tasks(world).run())
+    running = asyncio.ensure_future(world.services.background.run())
     await asyncio.sleep(ROLLBACK_WINDOW_MS / 1000 + 5)
     assert levels.active == levels.supported
     running.cancel()

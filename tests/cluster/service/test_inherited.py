@@ -1,6 +1,7 @@
 """Forks with ancestors on other shards read like forks on one shard, and need those shards only for history."""
 
 import asyncio
+import dataclasses
 import json
 from random import Random
 from typing import Any, ParamSpec
@@ -27,7 +28,7 @@ from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound
 from tests.support.asgi import Exchange, parse
 from tests.support.records import end_positions
 from tests.support.sharded import Deployment, ShardNode, running_shards
-from tests.support.virtual_time_node import append, create, settle, simulate
+from tests.support.virtual_time_node import CONFIG, append, create, settle, simulate
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -392,7 +393,9 @@ async def test_lost_segment_is_gone_and_later_data_stays_readable() -> None:
 
 
 async def test_size_retention_trims_inside_inherited_segment_once_its_shard_is_back() -> None:
-    async with running_shards(2, policies=parse_policies("chain/1 retain-bytes=4")) as deployment:
+    async with running_shards(
+        2, config=dataclasses.replace(CONFIG, policies=parse_policies("chain/1 retain-bytes=4"))
+    ) as deployment:
         _, path = await build_chain(deployment, (0, [b"aa", b"bb"]), (1, []))
         streams = deployment.shards[1].local
         deployment.cut(0)
@@ -405,7 +408,9 @@ async def test_size_retention_trims_inside_inherited_segment_once_its_shard_is_b
 
 
 async def test_inherited_data_ages_from_creation_of_fork() -> None:
-    async with running_shards(2, policies=parse_policies("chain/1 retain-age=60s")) as deployment:
+    async with running_shards(
+        2, config=dataclasses.replace(CONFIG, policies=parse_policies("chain/1 retain-age=60s"))
+    ) as deployment:
         (source,) = await build_chain(deployment, (0, [b"a", b"b"]))
         await asyncio.sleep(100)
         path, streams = deployment.path_on(1, "chain/1"), deployment.shards[1].local

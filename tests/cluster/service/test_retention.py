@@ -6,12 +6,10 @@ from dataclasses import replace
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, StreamInfo
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.service import scan
-from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.retention import RetentionManager
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams.commands import Delete, Fork
@@ -32,22 +30,6 @@ from tests.support.virtual_time_node import (
 pytestmark = pytest.mark.loop("virtual")
 
 
-async def with_policies(text: str, world: World | None = None) -> World:
-    """Return a node that uses the prefix policies in ``text``."""
-    world = world or await start_node()
-    world.replace_streams(
-        LocalStreamService(
-            world.driver.group,
-            world.limits,
-            policies=parse_policies(text),
-            authenticator=None,
-            validators=(),
-            shards=SingleShardCalls(),
-        )
-    )
-    return world
-
-
 async def head_position(world: World, path: str) -> int:
     meta = await world.streams.head(path)
     assert isinstance(meta, StreamInfo)
@@ -60,7 +42,7 @@ def count_records(world: World) -> int:
 
 
 async def test_prefix_policy_sets_default_ttl_and_size_limit() -> None:
-    world = await with_policies("tmp/ ttl=60s max-bytes=10")
+    world = await start_node(prefixes="tmp/ ttl=60s max-bytes=10")
     created = await world.streams.submit(create("tmp/a"))
     assert isinstance(created, Created)
     assert created.ttl_s == 60
@@ -78,7 +60,7 @@ async def test_prefix_policy_sets_default_ttl_and_size_limit() -> None:
 
 
 async def test_trims_by_size_and_reads_from_new_head() -> None:
-    world = await with_policies("logs/ retain-bytes=100")
+    world = await start_node(prefixes="logs/ retain-bytes=100")
     await world.streams.submit(create("logs/a"))
     ends = []
     for number in range(30):
@@ -104,7 +86,8 @@ async def test_scan_trims_streams_that_predate_the_policy() -> None:
             await world.streams.submit(append(f"logs/{number}", b"0123456789"))
     await world.streams.submit(create("other"))
     await world.streams.submit(append("other", b"x" * 100))
-    await with_policies("logs/ retain-bytes=10, logs/6 retain-bytes=20, absent/ retain-age=1s", world)
+    world.driver._ready_loop.stop()
+    world = await start_node(world.kv, prefixes="logs/ retain-bytes=10, logs/6 retain-bytes=20, absent/ retain-age=1s")
     original, scan.STREAMS_PER_ROUND = scan.STREAMS_PER_ROUND, 3
     try:
         for _ in range(6):
@@ -116,7 +99,7 @@ async def test_scan_trims_streams_that_predate_the_policy() -> None:
 
 
 async def test_trims_by_age() -> None:
-    world = await with_policies("logs/ retain-age=60s")
+    world = await start_node(prefixes="logs/ retain-age=60s")
     await world.streams.submit(create("logs/a"))
     for number in range(100):
         await world.streams.submit(append("logs/a", b"%02d" % number))
@@ -134,7 +117,7 @@ def test_idle_node_trims_by_age_across_restarts() -> None:
     kv = StallingKv()
 
     async def run_once() -> int:
-        world = await with_policies("logs/ retain-age=60s", await start_node(kv))
+        world = await start_node(kv, prefixes="logs/ retain-age=60s")
         if await world.streams.head("logs/a") == NotFound():
             await world.streams.submit(create("logs/a"))
             await world.streams.submit(append("logs/a"))
@@ -168,7 +151,7 @@ class LookupCounter:
 
 async def test_age_search_uses_few_lookups_and_yields_after_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each lookup reads a whole append, which can be 16 MiB."""
-    world = await with_policies("logs/ retain-age=100s")
+    world = await start_node(prefixes="logs/ retain-age=100s")
     await world.streams.submit(create("logs/empty"))
     await world.streams.submit(create("logs/a"))
     for number in range(64):
@@ -191,7 +174,7 @@ async def test_age_search_uses_few_lookups_and_yields_after_each(monkeypatch: py
 
 
 async def test_age_search_tolerates_concurrent_delete(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = await with_policies("logs/ retain-age=1s")
+    world = await start_node(prefixes="logs/ retain-age=1s")
     await world.streams.submit(create("logs/a"))
     for number in range(64):
         await world.streams.submit(append("logs/a", b"%02d" % number))
@@ -211,7 +194,7 @@ async def test_age_search_tolerates_concurrent_delete(monkeypatch: pytest.Monkey
 
 async def test_age_search_tolerates_concurrent_soft_delete() -> None:
     """The soft delete frees the records that no fork needs, while the stream's metadata remains."""
-    world = await with_policies("logs/ retain-age=1s")
+    world = await start_node(prefixes="logs/ retain-age=1s")
     for iterations in range(8):
         path = f"logs/{iterations}"
         await world.streams.submit(create(path))
@@ -228,7 +211,7 @@ async def test_age_search_tolerates_concurrent_soft_delete() -> None:
 
 
 async def test_queues_only_oversized_streams() -> None:
-    world = await with_policies("logs/ retain-bytes=100")
+    world = await start_node(prefixes="logs/ retain-bytes=100")
     for number in range(20):
         await world.streams.submit(create(f"logs/{number}"))
         await world.streams.submit(append(f"logs/{number}", b"x" * 110))
@@ -240,7 +223,7 @@ async def test_queues_only_oversized_streams() -> None:
 
 async def test_follower_queues_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower never trims, so it would never drain the queue."""
-    world = await with_policies("logs/ retain-bytes=100")
+    world = await start_node(prefixes="logs/ retain-bytes=100")
     await world.streams.submit(create("logs/a"))
     for size in (110, 1):
         await world.streams.submit(append("logs/a", bytes(size)))
@@ -252,7 +235,7 @@ async def test_follower_queues_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_trim_does_not_affect_recreated_stream() -> None:
-    world = await with_policies("logs/ retain-bytes=10")
+    world = await start_node(prefixes="logs/ retain-bytes=10")
     for _ in range(2):
         await world.streams.submit(create("logs/a"))
         for _ in range(5):
@@ -266,9 +249,7 @@ async def test_trim_does_not_affect_recreated_stream() -> None:
 
 
 async def test_retries_trim_after_overload() -> None:
-    world = await with_policies(
-        "logs/ retain-bytes=10", await start_node(limits=replace(Limits(), max_pending_proposals=1))
-    )
+    world = await start_node(limits=replace(Limits(), max_pending_proposals=1), prefixes="logs/ retain-bytes=10")
     await world.streams.submit(create("logs/a"))
     for _ in range(5):
         await world.streams.submit(append("logs/a", b"0123456789"))
@@ -284,7 +265,7 @@ async def test_retries_trim_after_overload() -> None:
 
 
 async def test_does_nothing_without_retention_policy() -> None:
-    world = await with_policies("tmp/ ttl=5s")
+    world = await start_node(prefixes="tmp/ ttl=5s")
     idle = RetentionManager(world.driver.group, parse_policies("tmp/ ttl=5s"), world.streams.inherited)
     idle.on_append("tmp/a")
     await idle.run_round()

@@ -5,12 +5,9 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.api.shards import SingleShardCalls
-from durable_streams_cluster.config.prefix_policies import parse_policies
-from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.scan import MAX_IN_FLIGHT
 from durable_streams_cluster.streams.commands import Command, Delete
-from tests.support.virtual_time_node import World, append, background_tasks, create, start_node
+from tests.support.virtual_time_node import World, append, create, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -37,17 +34,7 @@ class ProposalSpy:
 
 
 async def test_trimming_limits_in_flight_proposals() -> None:
-    world = await start_node()
-    world.replace_streams(
-        LocalStreamService(
-            world.driver.group,
-            world.limits,
-            policies=parse_policies("logs/ retain-bytes=10"),
-            authenticator=None,
-            validators=(),
-            shards=SingleShardCalls(),
-        )
-    )
+    world = await start_node(prefixes="logs/ retain-bytes=10")
     for number in range(STREAM_COUNT):
         await world.streams.submit(create(f"logs/{number}"))
         for _ in range(3):
@@ -65,5 +52,5 @@ async def test_expiry_limits_in_flight_proposals() -> None:
     await asyncio.sleep(11)
     await world.streams.submit(Delete("gone"))
     spy = ProposalSpy(world)
-    await background_tasks(world).expire_streams()
+    await world.services.background.expire_streams()
     assert (spy.proposed, spy.peak, spy.in_flight) == (STREAM_COUNT, MAX_IN_FLIGHT, 0)

@@ -21,7 +21,7 @@ from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
 from durable_streams_cluster.streams.commands import Delete
 from tests.support import asgi
 from tests.support.asgi import Exchange
-from tests.support.virtual_time_node import StallingKv, World, background_tasks, settle, start_node
+from tests.support.virtual_time_node import StallingKv, World, settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -91,7 +91,7 @@ class StressRun:
         self.kv = kv
         self.world = await start_node(kv, LIMITS)
         world = self.world
-        self.background = asyncio.ensure_future(background_tasks(world).run())
+        self.background = asyncio.ensure_future(world.services.background.run())
 
     async def power_cut(self) -> None:
         """Crash the node during an fsync and restart it, losing a random suffix of the unsynced writes."""
@@ -274,7 +274,7 @@ async def test_no_lost_duplicated_or_phantom_appends_under_faults(seed: int) -> 
         world.driver.replica.pending,
     ) == (0, 0, 0)
     assert not world.streams.watches.paths
-    assert world.metrics.live_readers == {"long-poll": 0, "sse": 0}
+    assert not any(world.metrics.live_readers.values())
     assert (world.streams._page_builds, world.app.live._renderer._in_flight, world.app._bodies._used_bytes) == (
         {},
         {},

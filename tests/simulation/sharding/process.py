@@ -1,17 +1,18 @@
 """The process of a node in a sharded cluster."""
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.routing.directory import Directory, ShardMember
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.config.schema import parse_address
+from durable_streams_cluster.membership.join import JoinResult
+from durable_streams_cluster.routing.directory import Directory
 from durable_streams_cluster.routing.sharded_node import ShardedNode
+from durable_streams_cluster.server.sharding import Peering
 from durable_streams_cluster.service.fork_protocol import ForkStep
-from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_cluster.telemetry.supervisor import Task
-from tests.simulation.node import LIMITS, Node, NodeProcess
+from tests.simulation.node import Node, NodeProcess
 from tests.simulation.sharding.channels import SimChannel, dial
 
 if TYPE_CHECKING:
@@ -36,50 +37,34 @@ class ShardProcess(NodeProcess):
     """A node's process with a router, and with links to and from the other shards."""
 
     def __init__(self, node: Node, deployment: "Deployment") -> None:
-        super().__init__(node)
         self._deployment = deployment
+        super().__init__(node)
         self.channels: dict[SimChannel, None] = {}
         """This process's ends of the open connections."""
         self.sharded: ShardedNode
 
-    def _build_streams(self, stored_identity: StoredIdentity) -> dict[str, Task]:
-        deployment = self._deployment
-        sharded = self.sharded = ShardedNode(
+    def _build_config(self) -> Config:
+        return replace(
+            super()._build_config(),
             shard=self.node.cluster.shard,
-            shard_count=deployment.slots.shard_count,
-            seeds=[node.address for node in deployment.clusters[0].nodes],
-            cluster=stored_identity.cluster,
-            driver=self.driver,
-            build_local=self._build_local,
-            connected_members=self._connected_members,
-            create_dialer=lambda shard, deployment_id: partial(dial, self, shard, deployment_id),
-            cache=deployment.directory_caches[stored_identity.instance_id],
-            limits=LIMITS,
-            budget=ResponseBudget(LIMITS),
-            metrics=self.metrics,
-            on_fatal=self._on_fatal,
+            shards=self._deployment.slots.shard_count,
+            directory=tuple(parse_address(node.address) for node in self._deployment.clusters[0].nodes),
+            machine=self.node.name.partition("n")[2],  # Nodes with the same number share a machine for the balancer.
         )
-        self.shards, self.streams, self.router = sharded.calls, sharded.local, sharded.router
-        self.streams.fork_steps.listener = self._on_fork_step
-        return {"sharding": sharded.run}
 
-    def _connected_members(self) -> dict[NodeId, ShardMember]:
-        """Describe this node and its connected peers. Nodes with the same number share a machine for the balancer."""
-        own, connections = self.node.name, self.node.world.network.connections
-        return {
-            node.name: ShardMember(node.name, node.address, "", machine=node.name.partition("n")[2])
-            for node in self.node.cluster.nodes
-            if node.name == own or (node.name, own) in connections
-        }
+    def _build_peering(self, joined: JoinResult) -> Peering:
+        cache = self._deployment.directory_caches[joined.stored_identity.instance_id]
+        return Peering(self.endpoint, joined, lambda shard, get_id: partial(dial, self, shard, get_id), cache)
+
+    def _install_hooks(self) -> None:
+        super()._install_hooks()
+        assert self.services.sharded is not None
+        self.sharded = self.services.sharded
+        self.streams.fork_steps.listener = self._on_fork_step
 
     def _on_fork_step(self, step: ForkStep) -> None:
         if not self.ended:
             self._deployment.on_fork_step(self, step)
-
-    async def _drain(self) -> None:
-        self.sharded.drain()
-        await super()._drain()
-        await self.sharded.aclose(LIMITS.drain_timeout_s)
 
     def kill(self) -> None:
         super().kill()

@@ -1,5 +1,6 @@
 """Wiring of the subscriptions feature."""
 
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Protocol
@@ -139,14 +140,14 @@ def http_routes(handler: JsonHandler, rng: Random, host: ExtensionHost) -> HttpR
     return HttpRoutes(apis={paths.CONTROL_PREFIX: api}, description=openapi.SECTION)
 
 
-def _on_node(context: NodeContext) -> Contribution:
+def build_components(context: NodeContext, sender: AllowlistedWebhookSender) -> SubscriptionComponents:
+    """Build the components of a node whose webhooks go to ``sender``."""
     config = context.config
-    webhooks = WebhookClient(config.webhooks)
     url = "" if config.public_url is None else config.public_url + paths.PREFIX[:-1].decode()
-    components = SubscriptionComponents(
+    return SubscriptionComponents(
         context.group,
         context.local,
-        webhooks,
+        sender,
         context.authenticator,
         config.limits,
         context.clock,
@@ -156,12 +157,20 @@ def _on_node(context: NodeContext) -> Contribution:
         shards=context.shards,
         public_url=url,
     )
+
+
+def contribute(context: NodeContext, components: SubscriptionComponents) -> Contribution:
+    """Return the APIs and the background tasks of a node's components."""
     return Contribution(
         http=[partial(http_routes, JsonHandler(components.api), context.rng)],
         rpc_handlers=SubscriptionsServicer(components.api, context.base_url).handlers(),
         tasks=components.tasks,
-        on_close=[webhooks.aclose],
     )
+
+
+def _on_node(context: NodeContext) -> Contribution:
+    webhooks = WebhookClient(context.config.webhooks)
+    return replace(contribute(context, build_components(context, webhooks)), on_close=[webhooks.aclose])
 
 
 def _on_gateway(context: GatewayContext) -> Contribution:

@@ -1,5 +1,6 @@
 """Wiring of the Yjs feature: the HTTP API and awareness everywhere, and document compaction on nodes."""
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
@@ -15,10 +16,9 @@ from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoute
 from durable_streams_cluster.http_api.live import LiveReads
 
 
-def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
+def _serve_documents(context: NodeContext | GatewayContext, validator: MergePool) -> Contribution:
     streams, limits, clock = context.streams, context.config.limits, context.clock
     rooms = Rooms(clock, context.publish)
-    validator = MergePool()
     writer = UpdateWriter(streams, validator, limits, clock)
     context.metrics.register(rooms.collect_metrics)
     context.metrics.register(writer.collect_metrics)
@@ -39,10 +39,11 @@ def _serve_documents(context: NodeContext | GatewayContext) -> Contribution:
     )
 
 
-def _on_node(context: NodeContext) -> Contribution:
-    config, api = context.config, _serve_documents(context)
+def build_on_node(context: NodeContext, create_pool: Callable[[], MergePool] = MergePool) -> Contribution:
+    """Build the feature on a node. ``create_pool`` is called once for validation and once for compaction."""
+    config, api = context.config, _serve_documents(context, create_pool())
     # Compaction has its own subprocesses, because a merge is slow and must not delay the validation of writes.
-    merger = MergePool()
+    merger = create_pool()
     compactor = DocumentCompactor(
         context.group, merger, config.yjs_compaction_threshold, config.limits.max_append_bytes
     )
@@ -54,4 +55,4 @@ def _on_node(context: NodeContext) -> Contribution:
     )
 
 
-FEATURE = Feature(on_node=_on_node, on_gateway=_serve_documents)
+FEATURE = Feature(on_node=build_on_node, on_gateway=lambda context: _serve_documents(context, MergePool()))

@@ -5,15 +5,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.http_api.extensions import ResponseAborted
-from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
@@ -44,16 +41,7 @@ def make_process(world: World, *responses: FakeResponse, limits: str = "") -> Pr
 
 def make_process_with_quota(world: World, *responses: FakeResponse, limits: str) -> ProxyProcess:
     authenticator = make_authenticator(world, limits)
-    world.replace_streams(
-        LocalStreamService(
-            world.driver.group,
-            world.limits,
-            policies=Policies({}),
-            authenticator=authenticator,
-            validators=(),
-            shards=SingleShardCalls(),
-        )
-    )
+    world.enforce_quotas(authenticator)
     return ProxyProcess(world, *responses, authenticator=authenticator)
 
 

@@ -11,15 +11,12 @@ from typing import Any
 
 import pytest
 
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import Policy, parse
-from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
-from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append, Delete
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
@@ -60,16 +57,7 @@ class SecureNode(SubscriptionNode):
         auth = self.authenticator = Authenticator(
             policy, JwksCache(fail_fetch, world.clock), world.clock, Supervisor(Metrics())
         )
-        world.replace_streams(
-            LocalStreamService(
-                world.driver.group,
-                world.limits,
-                policies=Policies({}),
-                authenticator=auth,
-                validators=(),
-                shards=SingleShardCalls(),
-            )
-        )
+        world.enforce_quotas(auth)
         super().__init__(world, seed, auth)
         routes = partial(http_routes, self.handler, Random(seed))
         self._app = http_app(

@@ -22,7 +22,6 @@ from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_proto import lib0 as frames
 from tests.client.yjs.writers import Writer, contents
 from tests.cluster.features.yjs.inline_merger import InlineMerger
-from tests.cluster.service.test_retention import with_policies
 from tests.support.virtual_time_node import World, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -71,8 +70,8 @@ class DocumentWorld:
 
 
 @asynccontextmanager
-async def running_compactor() -> AsyncIterator[DocumentWorld]:
-    world = DocumentWorld(await start_node())
+async def running_compactor(prefixes: str = "") -> AsyncIterator[DocumentWorld]:
+    world = DocumentWorld(await start_node(prefixes=prefixes))
     task = asyncio.ensure_future(world.compactor.queue.run())
     await world.create()
     yield world
@@ -272,13 +271,12 @@ async def test_recreated_document_does_not_inherit_merged_updates() -> None:
         assert (world.meta.tail, world.meta.compacted_prefix) == (0, None)
 
 
-async def test_retention_policies_do_not_apply_to_documents() -> None:
-    async with running_compactor() as world:
-        await with_policies("* retain-bytes=100 ttl=60s", world.world)
+async def test_documents_get_the_default_ttl_but_are_never_trimmed() -> None:
+    async with running_compactor("* retain-bytes=100 ttl=60s") as world:
         await world.write(THRESHOLD_BYTES // 2)
         await world.world.streams.retention.run_round()
         await world.read()
-        assert world.meta.ttl_s is None
+        assert world.meta.ttl_s == 60
 
 
 async def test_ignores_other_streams() -> None:
