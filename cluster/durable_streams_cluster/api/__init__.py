@@ -8,6 +8,7 @@ Modules:
     shards: Calls between shards.
     future: The pending outcome of a write.
     watch: Change notifications for live readers.
+    live_cursor: The position of a live read, which every protocol uses.
     backpressure: Read backpressure, through a memory budget for unsent responses.
 
 May depend on ``streams`` and lower layers.

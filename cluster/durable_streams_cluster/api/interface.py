@@ -228,7 +228,8 @@ class Listing(msgspec.Struct, frozen=True):
 class Watch(Protocol):
     """A context manager that delivers change notifications for one stream.
 
-    Enter it before reading, so that no change is missed between the read and the wait.
+    Enter it before reading, so that no change is missed between the read and the wait. To follow a stream's data, use
+    ``api.live_cursor`` instead.
     """
 
     has_changed: bool
@@ -242,16 +243,12 @@ class Watch(Protocol):
         """Signal a change, which ends the current or next wait."""
         ...
 
-    def take_page(self, stream_id: str, at: Offset) -> Page | None:
-        """Return the page from ``at`` if the notification that ended the last ``wait`` carried it, otherwise None."""
-        ...
-
-    def set_callback(self, callback: Callable[[Page | None], bool] | None) -> None:
-        """Pass each notification to ``callback`` first, until the context exits or the callback is replaced.
+    def set_callback(self, callback: Callable[[Page | None], None]) -> None:
+        """Pass notifications to ``callback`` instead of signaling a change. Call it inside the context.
 
         The callback receives the page that was appended, or None if the change is unknown. The page may belong to a
-        newer stream at the same path, and may start at any offset. If the callback returns True, it has handled the
-        change, which then does not end a wait. It must be fast.
+        newer stream at the same path, and may start at any offset. The callback must be fast and must not raise. It
+        may be called once more after the context has exited.
         """
         ...
 

@@ -5,7 +5,6 @@ that cannot use the page, for whatever reason, reads from its own offset instead
 """
 
 import asyncio
-import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Protocol, Self
@@ -15,7 +14,6 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.future import resolve_if_pending
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.limits import KIB, MIB
-from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.telemetry.metrics import LatencySampler, StopTimer
 
 MAX_PAGE_BYTES = 64 * KIB
@@ -32,14 +30,15 @@ Notify = Callable[[Page | None], None]
 
 _Timers = tuple[StopTimer, ...]
 
-log = logging.getLogger(__name__)
-
 
 class WatchRegistry(Protocol):
     """A registry of callbacks for changes to streams."""
 
     def register(self, path: str, token: object, notify: Notify) -> None:
-        """Call ``notify`` whenever the stream at ``path`` may have changed, until ``remove`` is called."""
+        """Call ``notify`` whenever the stream at ``path`` may have changed, until ``remove`` is called.
+
+        A second registration with the same ``token`` replaces the first.
+        """
         ...
 
     def remove(self, path: str, token: object) -> None:
@@ -50,51 +49,34 @@ class WatchRegistry(Protocol):
 class PathWatch:
     """A ``Watch`` on one path."""
 
-    __slots__ = ("_callback", "_future", "_page", "_path", "_registry", "has_changed")
+    __slots__ = ("_future", "_path", "_registry", "has_changed")
 
     def __init__(self, registry: WatchRegistry, path: str) -> None:
         self._registry = registry
         self._path = path
         self.has_changed = False
         """Whether the stream has changed since the last ``wait``."""
-        self._callback: Callable[[Page | None], bool] | None = None
         self._future: asyncio.Future[None] | None = None
-        self._page: Page | None = None
 
     def __enter__(self) -> Self:
-        self._registry.register(self._path, self, self._notify)
+        self._registry.register(self._path, self, lambda _page: self.wake())
         return self
 
     def __exit__(self, *exc: object) -> None:
         self._registry.remove(self._path, self)
-        self._callback = None  # Break the reference cycle: the callback usually refers to this watch.
-
-    def _notify(self, page: Page | None) -> None:
-        callback = self._callback
-        try:
-            if callback is not None and callback(page):
-                return
-        except Exception:  # The other watches must still be notified.
-            log.exception("watch callback failed", extra={"fields": {"path": self._path}})
-        # Keep the page only for a task that is about to resume. A stalled reader would hold it indefinitely.
-        will_be_taken = callback is None and self._future is not None and not self.has_changed
-        self.wake()
-        if will_be_taken:
-            self._page = page
 
     def wake(self) -> None:
         """Signal a change, which ends the current or next wait."""
-        self.has_changed, self._page = True, None
+        self.has_changed = True
         if self._future is not None:
             resolve_if_pending(self._future)
 
-    def set_callback(self, callback: Callable[[Page | None], bool] | None) -> None:
-        """Pass each notification to ``callback`` first (see ``Watch.set_callback``)."""
-        self._callback = callback
+    def set_callback(self, callback: Notify) -> None:
+        """Pass notifications to ``callback`` instead of signaling a change (see ``Watch.set_callback``)."""
+        self._registry.register(self._path, self, callback)
 
     async def wait(self, timeout_s: float) -> bool:
         """Wait for a change since the last ``wait``. Return False if ``timeout_s`` seconds pass without one."""
-        self._page = None
         if not self.has_changed:
             loop = asyncio.get_running_loop()
             self._future = loop.create_future()
@@ -106,11 +88,6 @@ class PathWatch:
                 self._future = None
         changed, self.has_changed = self.has_changed, False
         return changed
-
-    def take_page(self, stream_id: str, at: Offset) -> Page | None:
-        """Return the page from ``at`` if the notification that ended the last ``wait`` carried it, otherwise None."""
-        page, self._page = self._page, None
-        return page.slice_from(at) if page is not None and page.stream_id == stream_id else None
 
 
 class NotificationQueue:

@@ -1,8 +1,7 @@
 """The ``Follow`` RPC, which multiplexes a client's live reads on one call.
 
-A read registers its watch first and then reads, so that it misses no append. At the tail, the watch's callback *pushes*
-each new page into the call's next message, which needs no task switch and no read. If a page cannot be pushed, for any
-reason, the read waits in one of the call's two lanes for a read from the store. One lane serves the reads at the tail,
+Each read has a ``LiveCursor``, which pushes new pages at the tail into the call's next message. When the cursor becomes
+stale, the read waits in one of the call's two lanes for a read from the store. One lane serves the reads at the tail,
 and the other those that are catching up. Each has its own limit on unsent bytes, so neither can starve the other.
 
 A read that has used up its credit holds no data. It continues from its offset when the client returns credit.
@@ -11,11 +10,12 @@ A read that has used up its credit holds no data. It continues from its offset w
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadStart, StreamService
+from durable_streams_cluster.api.interface import Page, ReadRejected, StreamService
+from durable_streams_cluster.api.live_cursor import LiveCursor
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S
@@ -25,7 +25,6 @@ from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
 from durable_streams_cluster.grpc_api.errors import encode_bad_request, encode_cluster_error, encode_read_rejection
 from durable_streams_cluster.grpc_api.fields import check_fields
-from durable_streams_cluster.streams.outcomes import NotFound
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -44,8 +43,6 @@ YIELD_INTERVAL = 100
 """Number of requests, or of reads from the store, after which a call yields to the event loop."""
 FLUSH_TIMEOUT_S = GRACE_PERIOD_S - RECONNECT_JITTER_S
 """Time for which a call that has ended still sends queued messages. It keeps revocation within its deadline."""
-IDLE_REREAD_S = 3600.0
-"""Interval at which a read of a stream without a TTL reads again, even without a notification."""
 PRESSURE_POLL_S = 1.0
 """Interval between checks for memory pressure while a send is blocked."""
 LANE_STALL_S = 0.1
@@ -145,28 +142,27 @@ class FollowRegistry:
 
 
 class _Read:
-    """The state of one live read."""
+    """The cursor and the flow control of one live read."""
 
-    def __init__(self, read_id: int, start: pb.FollowStart, lane: "_Lane") -> None:
+    def __init__(
+        self,
+        read_id: int,
+        start: pb.FollowStart,
+        streams: StreamService,
+        lane: "_Lane",
+        on_stale: Callable[["_Read"], None],
+    ) -> None:
         self.id = read_id
-        self.path = start.path
-        self.offset = decode_read_start(start)
-        """The start of the next page. After the first page, it is always an offset."""
-        self.limit = decode_read_limit(start)
+        position, limit = decode_read_start(start), decode_read_limit(start)
+        self.cursor = LiveCursor(streams, start.path, position, limit, lambda: on_stale(self))
         self.max_bytes = start.max_bytes
         self.window_bytes = self.credit_bytes = start.window_bytes or DEFAULT_WINDOW_BYTES
-        self.stream_id = ""
-        """Empty until the stream has been looked up."""
         self.lane = lane
-        self.was_up_to_date: bool | None = None
-        """Whether the last page reached the tail. None before the first page."""
-        self.needs_store_read = True
-        """Whether the stream may have changed in a way that only a read from the store reveals."""
         self.is_scheduled = False
         """Whether the read is waiting in its lane, or its lane is reading for it."""
-        self.is_open = True
         self.renewal: asyncio.Task[None] | None = None
-        self.resources = ExitStack()
+        self.counted: AbstractContextManager[None]
+        """The open ``count_read`` context. An ``ExitStack`` would add about 1 KiB to every idle read."""
 
 
 class _Lane:
@@ -222,7 +218,7 @@ class FollowCall:
     @property
     def paths(self) -> list[str]:
         """The paths of the open reads."""
-        return [read.path for read in self._reads.values()]
+        return [read.cursor.path for read in self._reads.values()]
 
     def end(self, error: BadRequest | ClusterError | None = None) -> None:
         """Stop all reads now, and fail the call after its queued messages. By default, the client may resume."""
@@ -293,7 +289,7 @@ class FollowCall:
                 await self._start(request.read_id, request.start)
             case "credit_bytes" if read is not None:
                 read.credit_bytes = min(read.window_bytes, read.credit_bytes + request.credit_bytes)
-                if read.needs_store_read:
+                if not read.cursor.is_parked:
                     self._schedule(read)
             case "cancel" if read is not None:
                 self._close(read)
@@ -304,69 +300,62 @@ class FollowCall:
             principal = await self._caller.admit(partial(self._authorize, start))
             if self._error is not None:
                 return
-            read = _Read(read_id, start, self._catch_up_lane)
-            read.resources.enter_context(self._registry.count_read(principal, len(self._reads)))
+            read = _Read(read_id, start, self._streams, self._catch_up_lane, self._schedule)
+            read.counted = self._registry.count_read(principal, len(self._reads))
+            read.counted.__enter__()
         except (BadRequest, ClusterError) as error:
             encoded = encode_bad_request(error) if isinstance(error, BadRequest) else encode_cluster_error(error)
             self._queue_error(read_id, encoded)
         else:
             self._reads[read_id] = read
-            read.resources.enter_context(self._streams.watch(read.path)).set_callback(partial(self._on_change, read))
+            read.cursor.__enter__()
             read.renewal = self._tasks.create_task(self._renew_loop(read))
         # Errors are queued even if the lane is full. Bound them by not starting further reads.
         while self._live_lane.unsent_bytes >= 2 * MAX_LANE_BYTES:
             await self._wait_for_send()
 
     def _close(self, read: _Read) -> None:
-        read.is_open = False
         del self._reads[read.id]
         read.lane.reads.pop(read, None)
-        read.resources.close()
+        read.cursor.__exit__()
+        read.counted.__exit__(None, None, None)
         if read.renewal is not None:
             read.renewal.cancel()
             read.renewal = None
         self._state_changed.set()
 
     def _fail(self, read: _Read, error: pb.Error) -> None:
-        if read.is_open:
+        if not read.cursor.is_cancelled:
             self._queue_error(read.id, error)
             self._close(read)
 
     # ----------------------------------------------------------------------------------------------------------- pages
 
     async def _renew_loop(self, read: _Read) -> None:
-        """Look up the stream linearizably, which renews its TTL: before the first page, and then twice per TTL.
+        """Look up the stream before the first page, and again whenever its TTL must be renewed.
 
         A lookup may wait for the leader, so it runs outside the lanes. It reads no data, so any number can run at once.
         """
-        while (tail := await self._read_page(read, OffsetSentinel.NOW, linearizable=True)) is not None:
-            if not read.stream_id:
-                read.stream_id = tail.stream_id
-                if read.offset in (OffsetSentinel.NOW, tail.next):
-                    read.offset, read.lane = tail.next, self._live_lane
-            self._schedule(read)
-            await asyncio.sleep(tail.ttl_s / 2 if tail.ttl_s else IDLE_REREAD_S)
-
-    def _on_change(self, read: _Read, page: Page | None) -> bool:
-        if read.is_open and (page is None or not self._try_push(read, page)):
-            self._schedule(read)
-        return True
+        cursor, is_first = read.cursor, True
+        while (tail := await self._await_page(read, cursor.renew())) is not None:
+            if is_first and cursor.position == tail.next:
+                read.lane = self._live_lane
+            is_first = False
+            cursor.mark_stale()
+            await asyncio.sleep(cursor.renewal_delay_s)
 
     def _try_push(self, read: _Read, page: Page) -> bool:
-        if read.needs_store_read or read.is_scheduled or read.credit_bytes <= 0 or page.stream_id != read.stream_id:
-            return False
         size, unsent_bytes = page.next.position - page.start.position, self._live_lane.unsent_bytes
-        if page.start != read.offset or 0 < read.max_bytes < size or read.limit:
-            return False  # Only a read from the store can cut a page to size.
+        if read.credit_bytes <= 0 or 0 < read.max_bytes < size:
+            return False
         if unsent_bytes >= MAX_LANE_BYTES or not self._budget.can_send(unsent_bytes + size):
             return False
         self._queue_page(read, page, self._live_lane)
         return True
 
     def _schedule(self, read: _Read) -> None:
-        """Arrange a read from the store, now or as soon as the read has credit and its stream has been looked up."""
-        read.needs_store_read = True
-        if read.is_scheduled or not read.stream_id:
+        """Queue the read in its lane, unless it must first get credit or look up its stream."""
+        if read.is_scheduled or not read.cursor.stream_id:
             return
         if read.credit_bytes <= 0:
             read.lane = self._catch_up_lane
@@ -409,8 +398,8 @@ class FollowCall:
                 await self._wait_for_send()
 
     async def _read_next_page(self, read: _Read, lane: _Lane) -> None:
-        read.needs_store_read = False
-        page = await self._read_page(read, read.offset, linearizable=False)
+        cursor, max_bytes = read.cursor, self._budget.capped_page_bytes(read.max_bytes)
+        page = await self._await_page(read, cursor.read(max_bytes, may_renew=False))
         if page is None:
             return
         if lane.unsent_bytes > MAX_LANE_BYTES and lane.worker is not asyncio.current_task():
@@ -418,25 +407,22 @@ class FollowCall:
             read.is_scheduled = False
             self._schedule(read)
             return
-        if page.records or page.closed or page.up_to_date != read.was_up_to_date:
+        if cursor.advance(page):
             self._queue_page(read, page, lane)
         read.is_scheduled = False
         read.lane = self._live_lane if page.up_to_date else self._catch_up_lane
         if self._registry.is_draining:
             self._fail(read, encode_cluster_error(_resume_elsewhere()))
-        elif read.is_open and (read.needs_store_read or not page.up_to_date):
+        elif not (cursor.is_cancelled or cursor.park(partial(self._try_push, read))):
             self._schedule(read)
 
-    async def _read_page(self, read: _Read, at: ReadStart, *, linearizable: bool) -> Page | None:
-        """Return the page at ``at``, or None if the read has ended. If the stream cannot be read, fail the read."""
-        max_bytes = self._budget.capped_page_bytes(read.max_bytes)
+    async def _await_page(self, read: _Read, pending: Awaitable[Page | ReadRejected]) -> Page | None:
+        """Return the pending page, or None if the read has ended. If the stream cannot be read, fail the read."""
         try:
-            result: Page | ReadRejected = await self._streams.read(
-                read.path, at, max_bytes, limit=read.limit, linearizable=linearizable
-            )
-            if isinstance(result, Page) and read.stream_id in ("", result.stream_id):
-                return self._budget.admit(result) if read.is_open else None
-            error = encode_read_rejection(NotFound() if isinstance(result, Page) else result)
+            result = await pending
+            if isinstance(result, Page):
+                return None if read.cursor.is_cancelled else self._budget.admit(result)
+            error = encode_read_rejection(result)
         except ClusterError as reason:
             error = encode_cluster_error(reason)
         self._fail(read, error)
@@ -453,7 +439,6 @@ class FollowCall:
         self._metrics.read_bytes += size
         self._reserve(cost, lane).responses.add(read_id=read.id, page=encode_page_fields(page), cost_bytes=cost)
         read.credit_bytes -= cost
-        read.offset, read.was_up_to_date = page.next, page.up_to_date
         if page.closed:
             self._close(read)
 

@@ -1,7 +1,4 @@
-"""Live reads: long-poll and SSE (PROTOCOL 5.7, 5.8).
-
-A reader registers its watch first, then reads, then waits, so it cannot miss an append between the read and the wait.
-"""
+"""Live reads over HTTP: long-poll and SSE (PROTOCOL 5.7, 5.8). Each follows its stream with a ``LiveCursor``."""
 
 import asyncio
 from collections import OrderedDict
@@ -12,7 +9,8 @@ from typing import Any, Self
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import Page, ReadSource, Watch
+from durable_streams_cluster.api.interface import Page, ReadSource
+from durable_streams_cluster.api.live_cursor import LiveCursor
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
 from durable_streams_cluster.common.clock import Clock
@@ -26,8 +24,6 @@ from durable_streams_cluster.http_api.pages import PageRenderer
 from durable_streams_cluster.http_api.push import SsePusher, get_push
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
-from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import NotFound
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 Message = MutableMapping[str, Any]
@@ -118,13 +114,13 @@ class LiveReads:
         """End the open live reads of the affected paths. Their clients reconnect, here or to another node."""
         for reader in tuple(self._open_reads.values()):
             if is_affected(reader.path):
-                reader.end()
+                reader.cancel()
 
     def reauthenticate(self) -> None:
         """End all live reads within ``RECONNECT_JITTER_S``, so that their clients reconnect and authenticate again."""
         loop = asyncio.get_running_loop()
         for reader in tuple(self._open_reads.values()):
-            loop.call_later(RECONNECT_JITTER_S * self._rng.random(), reader.end)
+            loop.call_later(RECONNECT_JITTER_S * self._rng.random(), reader.cancel)
 
     def cursor(self, request_cursor: str | None) -> str:
         """Return the response cursor for the request's cursor."""
@@ -137,31 +133,27 @@ class LiveReads:
     ) -> Response | None:
         """Return available data, or wait for an append, the close or the timeout (PROTOCOL 5.7)."""
         deadline_ms = self._deadline_ms(self._limits.long_poll_timeout_s, request.principal)
-        offset, limit, at_start = request.at, request.limit, False
-        with request.principal.live_read(), self._open_reader(path, scope, receive, "long-poll") as reader:
-            page: Page | None = None
-            woken = waited = False
+        at_start = waited = False
+        with request.principal.live_read(), self._open_reader(path, request, scope, receive, "long-poll") as reader:
             while True:
-                # The page of a notification may exceed the limit.
-                notified = reader.watch.take_page(page.stream_id, page.next) if page and limit is None else None
-                result = notified or await self._streams.read(
-                    path, offset, self._budget.page_bytes(), limit=limit, linearizable=not woken
-                )
-                if not isinstance(result, Page):
-                    return responses.from_read_rejection(result)
-                self._budget.admit(result)
-                if page is not None and result.stream_id != page.stream_id:
-                    return responses.from_read_rejection(NotFound())
-                at_start = at_start or result.at_start  # Only the first read, which resolves the start, reports it.
-                page, offset = replace(result, at_start=True) if at_start else result, result.start
+                page = await reader.read(self._budget.page_bytes())
+                if not isinstance(page, Page):
+                    return responses.from_read_rejection(page)
+                self._budget.admit(page)
+                at_start = at_start or page.at_start  # Only the first read, which resolves the start, reports it.
                 if page.records or page.closed:
                     break
                 remaining_ms = deadline_ms - self._clock.monotonic_ms()
-                if remaining_ms <= 0 or reader.ended:
+                if remaining_ms <= 0 or reader.is_cancelled:
                     break
-                woken, waited = await reader.watch.wait(min(remaining_ms, _renewal_interval_ms(page)) / 1000), True
+                reader.advance(page)
+                del page  # An idle reader holds no page.
+                await reader.wait(remaining_ms / 1000)
+                waited = True
                 if reader.is_disconnected:
                     return None
+        if at_start:
+            page = replace(page, at_start=True)
         if page.records:
             if needs_offsets(page):
                 await self._renderer.render(page, inject_offsets)
@@ -201,8 +193,8 @@ class LiveReads:
         """
         deadline_ms = self._deadline_ms(self._limits.sse_lifetime_s, request.principal)
         keep_alive_ms = int(self._limits.sse_keepalive_s * 1000)
-        with request.principal.live_read(), self._open_reader(path, scope, receive, "sse") as reader:
-            result = await self._streams.read(path, request.at, self._budget.page_bytes(), limit=request.limit)
+        with request.principal.live_read(), self._open_reader(path, request, scope, receive, "sse") as reader:
+            result = await reader.read(self._budget.page_bytes())
             if not isinstance(result, Page):
                 return responses.from_read_rejection(result, field=request.start_field)
             page = self._budget.admit(result)
@@ -210,20 +202,14 @@ class LiveReads:
             if request.has_seen_close and page.closed and not page.records:
                 return _end_of_stream(page)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page, request)})
-            stream_id, renewal_ms = page.stream_id, _renewal_interval_ms(page)
-            limit = request.limit  # The page of a notification may exceed it, so such a reader uses none of them.
             encode_event = sse.first_event if request.reports_start else sse.event
-            push = get_push(scope) if limit is None else None
-            pusher = SsePusher(push, self._budget, self._clock, self._metrics, page, self.cursor(request.cursor))
+            pusher = SsePusher(get_push(scope), self._budget, self._clock, self._metrics, self.cursor(request.cursor))
             # Sent once. It also resets the longer delay that an earlier overload may have set.
             retry = event_source.RETRY if request.is_event_source else b""
-            sent_up_to_date = False
-            """Whether the last control event reported ``upToDate`` at ``pusher.offset``."""
             while True:
                 now_ms = self._clock.monotonic_ms()
-                done = page.closed or reader.ended or now_ms >= deadline_ms
-                is_at_tail, pusher.offset = page.up_to_date, page.next
-                if page.records or done or not sent_up_to_date:
+                done = page.closed or reader.is_cancelled or now_ms >= deadline_ms
+                if reader.advance(page) or done:
                     if "sse" not in page.encoded:
                         await self._renderer.render(page, sse.encode)
                         if not self._budget.can_send(page.size):  # Other readers of this page used up the budget.
@@ -233,27 +219,24 @@ class LiveReads:
                     del page  # A stalled client must hold only the copy in the transport.
                     await send(event.pop())
                     encode_event, retry = sse.event, b""
-                    sent_up_to_date, pusher.sent_ms = is_at_tail, now_ms
+                    pusher.sent_ms = now_ms
                     if done:
                         return None
                 elif now_ms - pusher.sent_ms >= keep_alive_ms:
                     await send(_chunk(sse.KEEP_ALIVE))
                     pusher.sent_ms = now_ms
-                woken = True  # The next page of a catch-up needs no new read barrier.
-                if is_at_tail:
-                    until_ms = min(deadline_ms, pusher.sent_ms + keep_alive_ms, now_ms + renewal_ms)
-                    offset_before_wait = pusher.offset
-                    # Pushed data comes from an append, which renews the stream's TTL as a read does.
-                    woken = await pusher.wait(reader.watch, until_ms, deadline_ms, min(keep_alive_ms, renewal_ms))
-                    if pusher.offset != offset_before_wait:
-                        await send(_chunk(b""))  # Sends nothing; waits until pushed data has drained.
+                position_before_wait = reader.position
+                until_ms = min(deadline_ms, pusher.sent_ms + keep_alive_ms)
+                while not await reader.wait((until_ms - self._clock.monotonic_ms()) / 1000, pusher.push_page):
+                    previous_until_ms, until_ms = until_ms, min(deadline_ms, pusher.sent_ms + keep_alive_ms)
+                    if until_ms <= previous_until_ms:  # No push has postponed the keep-alive, or the lifetime is over.
+                        break
+                    pusher.advance_cursor()
+                if reader.position != position_before_wait:
+                    await send(_chunk(b""))  # Sends nothing; waits until pushed data has drained.
                 if reader.is_disconnected:
                     return None
-                next_page = reader.watch.take_page(stream_id, pusher.offset) if limit is None else None
-                if next_page is None:
-                    next_page = await self._read_next_page(
-                        path, stream_id, pusher.offset, limit, linearizable=not woken
-                    )
+                next_page = await self._read_next_page(reader)
                 if next_page is None:
                     break
                 page = next_page
@@ -262,49 +245,54 @@ class LiveReads:
             await send(_chunk(b"", more=False))
             return None
 
-    async def _read_next_page(
-        self, path: str, stream_id: str, at: Offset, limit: int | None, *, linearizable: bool
-    ) -> Page | None:
+    async def _read_next_page(self, reader: LiveCursor) -> Page | None:
         """Read the next page. Return None if the read fails, the stream was replaced, or the budget is exhausted."""
         try:
-            result = await self._streams.read(
-                path, at, self._budget.page_bytes(), limit=limit, linearizable=linearizable
-            )
+            result = await reader.read(self._budget.page_bytes())
         except ClusterError:
             return None
-        if not isinstance(result, Page) or result.stream_id != stream_id:
-            return None
-        return result if self._budget.can_send(result.size) else None
+        return result if isinstance(result, Page) and self._budget.can_send(result.size) else None
 
     def _deadline_ms(self, duration_s: float, principal: Principal) -> int:
         """Return the monotonic deadline of a read that starts now, capped at the principal's expiry."""
         return self._clock.monotonic_ms() + int(min(1000 * duration_s, principal.remaining_ms(self._clock.wall_ms())))
 
-    def _open_reader(self, path: str, scope: Mapping[str, Any], receive: Receive, mode: str) -> "_Reader":
+    def _open_reader(
+        self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive, mode: str
+    ) -> "_Reader":
         mark_live_read(scope)
-        reader = _Reader(path, self._streams.watch(path), scope, receive, self._open_reads, self._metrics, mode)
-        reader.ended = self._draining
+        reader = _Reader(self._streams, path, request, scope, receive, self._open_reads, self._metrics, mode)
+        if self._draining:
+            reader.cancel()
         return reader
 
 
-class _Reader:
-    """One open live read: its watch and its disconnect listener."""
+class _Reader(LiveCursor):
+    """The cursor of one HTTP live read. It counts as an open read, and is cancelled when the client disconnects."""
+
+    __slots__ = (
+        "_disconnect_task",
+        "_metrics",
+        "_mode",
+        "_open_reads",
+        "_receive",
+        "_set_disconnect_callback",
+        "is_disconnected",
+    )
 
     def __init__(
         self,
+        streams: ReadSource,
         path: str,
-        watch: Watch,
+        request: ReadRequest,
         scope: Mapping[str, Any],
         receive: Receive,
         open_reads: "dict[int, _Reader]",
         metrics: Metrics,
         mode: str,
     ) -> None:
-        self.path = path
-        self.watch = watch
+        super().__init__(streams, path, request.at, request.limit)
         self.is_disconnected = False
-        self.ended = False
-        """Whether the read must end regardless of its deadline."""
         self._set_disconnect_callback: SetDisconnectCallback | None = scope.get(ON_DISCONNECT_KEY)
         self._receive = receive
         self._open_reads = open_reads
@@ -312,13 +300,8 @@ class _Reader:
         self._mode = mode
         self._disconnect_task: asyncio.Task[None] | None = None
 
-    def end(self) -> None:
-        """Make the read end as if it had timed out."""
-        self.ended = True
-        self.watch.wake()
-
     def __enter__(self) -> Self:
-        self.watch.__enter__()
+        super().__enter__()
         self._open_reads[id(self)] = self
         self._metrics.live_readers[self._mode] += 1
         if self._set_disconnect_callback is not None:
@@ -334,7 +317,7 @@ class _Reader:
             self._disconnect_task.cancel()
         self._metrics.live_readers[self._mode] -= 1
         del self._open_reads[id(self)]
-        self.watch.__exit__(*exc)
+        super().__exit__(*exc)
 
     async def _wait_for_disconnect(self) -> None:
         while (await self._receive())["type"] != "http.disconnect":
@@ -343,12 +326,7 @@ class _Reader:
 
     def _on_disconnect(self) -> None:
         self.is_disconnected = True
-        self.watch.wake()
-
-
-def _renewal_interval_ms(page: Page) -> int:
-    """Return how often an idle reader reads again, so that a stream with a live reader never expires."""
-    return page.ttl_s * 500 if page.ttl_s else 3_600_000
+        self.cancel()
 
 
 def _chunk(body: bytes, *, more: bool = True) -> Message:

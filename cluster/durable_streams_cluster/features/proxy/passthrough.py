@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
+from durable_streams_cluster.api.live_cursor import LiveCursor
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.config.proxy import ProxyConfig
@@ -38,7 +39,6 @@ from durable_streams_cluster.http_api.extensions import (
     Send,
 )
 from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
-from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 POLL_INTERVAL_S = 60.0
@@ -157,15 +157,11 @@ class PassthroughApi:
             ResponseAborted: The client disconnected, or the body is incomplete or cannot be read.
         """
         disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
-        offset: Offset | OffsetSentinel = OffsetSentinel.START
-        linearizable = True
         try:
-            with self._streams.watch(body_path(response_id)) as watch:
-                disconnect.add_done_callback(lambda _: watch.wake())
+            with LiveCursor(self._streams, body_path(response_id), OffsetSentinel.START) as cursor:
+                disconnect.add_done_callback(lambda _: cursor.cancel())
                 while True:
-                    page = await self._streams.read(
-                        body_path(response_id), offset, self._page_bytes(), linearizable=linearizable
-                    )
+                    page = await cursor.read(self._page_bytes())
                     if not isinstance(page, Page):
                         raise ResponseAborted
                     if page.records:
@@ -173,10 +169,9 @@ class PassthroughApi:
                         await send({"type": "http.response.body", "body": page.content, "more_body": True})
                     if page.closed:
                         break
-                    offset, linearizable = page.next, False
-                    if page.up_to_date:
-                        linearizable = not await watch.wait(POLL_INTERVAL_S)
-                    if disconnect.done():
+                    cursor.advance(page)
+                    await cursor.wait(POLL_INTERVAL_S)
+                    if cursor.is_cancelled:
                         raise ResponseAborted
         except ClusterError:
             raise ResponseAborted from None

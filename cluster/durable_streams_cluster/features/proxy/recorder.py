@@ -112,11 +112,10 @@ class ResponseRecorder:
         self.stop(ResponseOutcome.ABORTED)
         self._upstream.close()  # The flush loop may be waiting for the cluster or for the rate limit.
 
-    def _on_metadata_change(self, _: object) -> bool:
+    def _on_metadata_change(self, _: object) -> None:
         """Schedule a metadata check, because another process may have ended the response."""
         self._metadata_changed = True
         self._wakeup.set()
-        return True
 
     # -------------------------------------------------------------------------------------------------------- receiving
 
