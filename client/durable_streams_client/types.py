@@ -500,24 +500,11 @@ class SigningKey:
 
 
 @dataclass(frozen=True, slots=True)
-class OnBehalfOf:
-    """The principal for which a request is made."""
-
-    scopes: tuple[str, ...]
-    owner: str | None
-    """The principal's name, which owns the subscriptions that it creates."""
-    credential: bytes = b""
-    """An opaque reference to the principal's credential."""
-
-
-@dataclass(frozen=True, slots=True)
 class CallOptions:
     """Options of one subscription operation. HTTP supports only ``timeout_s``; see subscriptions.proto for the rest."""
 
     timeout_s: float
     idempotency_key: str = ""
-    on_behalf_of: OnBehalfOf | None = None
-    base_url: str = ""
 
 
 @lru_cache(maxsize=256)

@@ -6,12 +6,12 @@ from collections import Counter
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from durable_streams_client.types import OnBehalfOf
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookError, WebhookResponse
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX
+from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.routes import Operation, RoutedRequest, RouteMatch
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import parse

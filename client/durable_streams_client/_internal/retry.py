@@ -12,7 +12,6 @@ from durable_streams_client.errors import (
     DurableStreamError,
     LeaseExpiredError,
     OutcomeUnknownError,
-    OverloadedError,
     SequenceGapError,
     StorageFullError,
 )
@@ -87,13 +86,10 @@ class RetryState:
         maybe_applied: Whether a failed attempt may have taken effect.
     """
 
-    def __init__(
-        self, kind: RequestKind, deadline_s: float, random: Callable[[], float], *, retry_on_overload: bool = True
-    ) -> None:
+    def __init__(self, kind: RequestKind, deadline_s: float, random: Callable[[], float]) -> None:
         self._kind = kind
         self._deadline_s = deadline_s
         self._backoff = Backoff(random)
-        self._fatal_overload = StorageFullError if retry_on_overload else OverloadedError
         self.maybe_applied = False
 
     def on_failure(self, error: DurableStreamError, started_s: float, now_s: float) -> float:
@@ -108,7 +104,7 @@ class RetryState:
             self.maybe_applied = self._kind is not RequestKind.READ
             can_retry = self._kind is not RequestKind.WRITE
         else:
-            can_retry = error.retryable and not isinstance(error, self._fatal_overload)
+            can_retry = error.retryable and not isinstance(error, StorageFullError)
             if self._kind is not RequestKind.READ and not self.maybe_applied:
                 can_retry = can_retry and has_time_to_retry(now_s - started_s, remaining_s)
         if can_retry and remaining_s > 0:

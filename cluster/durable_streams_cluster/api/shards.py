@@ -1,4 +1,4 @@
-"""Calls between shards.
+"""Calls between shards, and from gateways to nodes.
 
 A package declares each of its calls as a module-level ``Method``, registers the handler on every node, and calls it by
 shard number. The calling code is the same for one shard as for many.
@@ -18,7 +18,7 @@ Response = TypeVar("Response")
 
 @dataclass(frozen=True)
 class Method(Generic[Request, Response]):
-    """A call that shards make to each other.
+    """A call that shards make to each other, or that gateways make to nodes.
 
     Attributes:
         name: Identifies the method on the wire. It is unique and starts with the name of its package or feature.
@@ -31,7 +31,21 @@ class Method(Generic[Request, Response]):
     response_type: type[Response]
 
 
-class ShardCalls(Protocol):
+class CallServer(Protocol):
+    """A registry of call handlers."""
+
+    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
+        """Register this node's handler for ``call``."""
+        ...
+
+    def serve_stream(
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
+    ) -> None:
+        """Register this node's handler for ``stream``."""
+        ...
+
+
+class ShardCalls(CallServer, Protocol):
     """A node's calls to the shards of its cluster, including its own."""
 
     @property
@@ -68,14 +82,21 @@ class ShardCalls(Protocol):
         """
         ...
 
-    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
-        """Register this node's handler for ``call``."""
+
+class ControlCalls(Protocol):
+    """A gateway's calls to any node, which executes them like requests to its own API."""
+
+    async def call(
+        self, method: Method[Request, Response], request: Request, *, timeout_s: float, may_repeat: bool = False
+    ) -> Response:
+        """Call a method. With ``may_repeat``, send it again if its response is lost.
+
+        It raises like ``ShardCalls.call``.
+        """
         ...
 
-    def serve_stream(
-        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
-    ) -> None:
-        """Register this node's handler for ``stream``."""
+    async def query(self, method: Method[Request, Response], request: Request, *, timeout_s: float) -> Response:
+        """Call a method that changes nothing. It is repeated, and never raises ``OutcomeUnknown``."""
         ...
 
 

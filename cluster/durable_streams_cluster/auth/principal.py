@@ -148,14 +148,10 @@ class Principal:
         if not self.scopes.is_admin:
             self._deny(ADMIN)
 
-    def check_gateway(self) -> None:
-        """Require the scope of a gateway, which acts on behalf of other principals. Raises like ``check``."""
+    def check_link(self) -> None:
+        """Require the scopes of a gateway, whose requests are not authorized one by one. Raises like ``check``."""
         if not self.scopes.is_gateway:
             self._deny(f"{ALL}:{RESERVED_PREFIX}")
-
-    def check_link(self) -> None:
-        """Require the scopes for a link, whose requests are not authorized one by one. Raises like ``check``."""
-        self.check_gateway()
         if not self.scopes.allows_all_streams:
             self._deny(f"{ALL}:{WILDCARD}")
 

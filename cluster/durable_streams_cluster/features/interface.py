@@ -11,14 +11,14 @@ from typing import Generic, TypeVar
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.api.interface import StreamService
-from durable_streams_cluster.api.shards import ShardCalls
+from durable_streams_cluster.api.shards import ControlCalls, ShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.grpc_api.control_link import ControlService
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.http_api.extensions import HttpExtension
 from durable_streams_cluster.service.local import AppendValidator, LocalStreamService
@@ -71,7 +71,8 @@ class NodeContext(Context[Config, StreamService]):
 class GatewayContext(Context[GatewayConfig, StreamService]):
     """Dependencies of a feature on a standalone gateway, which has no replica."""
 
-    transport: GrpcTransport
+    control: ControlCalls
+    """Calls the methods of ``Contribution.control_services`` on a node."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,6 +82,7 @@ class Contribution:
     Attributes:
         http: Factories of HTTP handlers, for URL prefixes and for ``GET <stream>?view=NAME``.
         rpc_handlers: Handlers of the methods of ``Feature.grpc_services``.
+        control_services: Register the methods that gateways may call, and validate their requests. Nodes only.
         topics: Handlers of broadcast messages from other processes, by topic prefix.
         tasks: Coroutine functions that run from startup until they are cancelled, by name. The supervisor restarts a
             task that fails.
@@ -91,6 +93,7 @@ class Contribution:
 
     http: Sequence[HttpExtension] = ()
     rpc_handlers: RpcHandlers = field(default_factory=dict)
+    control_services: Sequence[ControlService] = ()
     topics: Mapping[str, Callable[[str, bytes], object]] = field(default_factory=dict)
     tasks: Mapping[str, Task] = field(default_factory=dict)
     leader_tasks: Mapping[str, Task] = field(default_factory=dict)

@@ -3,10 +3,9 @@
 Modules:
     topology: The nodes and shards that the targets report.
     shards: The client of each shard, and the readiness check.
-    dialer: The gRPC call that carries the link to a shard.
-    admin: Cluster status and membership changes, which the gateway forwards.
-    broadcast: The exchange of non-replicated messages with the cluster.
-    errors: Conversion of the SDK's errors.
+    control: The link that carries admin, broadcast and subscription calls.
+    dialer: The gRPC call that carries a link.
+    admin: The admin operations, and the relay of checkpoints.
 
 A gateway has no replica and no storage. ``server.gateway`` is its composition root.
 """

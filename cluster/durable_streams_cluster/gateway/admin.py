@@ -1,19 +1,19 @@
-"""The admin operations of a standalone gateway, which calls the ``Admin`` service of a node."""
+"""The admin operations of a standalone gateway, which forwards them to a node."""
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import grpc
 
-from durable_streams_client import errors
+from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.admin.checkpoint import ReadFn, SendFn
+from durable_streams_cluster.api.shards import ControlCalls
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.gateway.errors import to_exception
 from durable_streams_cluster.gateway.topology import TopologyWatcher
+from durable_streams_cluster.grpc_api.control_admin import HOLD, RELEASE, STATUS, TRANSFER
 from durable_streams_cluster.grpc_api.errors import RpcFailure
 from durable_streams_cluster.grpc_api.link import SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
@@ -33,7 +33,7 @@ from durable_streams_proto.v1.streams_pb2 import Error
 STATUS_TIMEOUT_S = 9.0
 """Timeout of a status request, including retries. A node responds within 8.5 s even if other shards hang."""
 CHANGE_TIMEOUT_S = 15.0
-"""Timeout of a membership change, including retries."""
+"""Timeout of a leadership transfer, including retries."""
 HOLD_TIMEOUT_S = 9.0
 """Timeout of a hold or its release, including retries. A node responds within 8 s, and the client waits for 12 s."""
 
@@ -41,30 +41,30 @@ HOLD_TIMEOUT_S = 9.0
 class RemoteAdmin:
     """The ``ClusterAdmin`` and ``GatewayOperations`` that forward to a node. The caller must be authorized already."""
 
-    def __init__(self, transport: GrpcTransport, topology: TopologyWatcher) -> None:
+    def __init__(self, calls: ControlCalls, transport: GrpcTransport, topology: TopologyWatcher) -> None:
+        self._calls = calls
         self._transport = transport
         self._topology = topology
 
     async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
         """Return the status that any reachable node reports."""
-        request = StatusRequest(members_only=members_only, shard=shard)
-        with _as_cluster_errors():
-            return await self._transport.cluster_status(request, STATUS_TIMEOUT_S)
+        body = StatusRequest(members_only=members_only, shard=shard).SerializeToString()
+        return StatusResponse.FromString(await self._calls.query(STATUS, body, timeout_s=STATUS_TIMEOUT_S))
 
     async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
-        """Execute a membership change through any reachable node."""
-        with _as_cluster_errors():
-            return await self._transport.change_membership(request, CHANGE_TIMEOUT_S)
+        """Transfer leadership through any reachable node. The node rejects any other change."""
+        body = await self._calls.call(TRANSFER, request.SerializeToString(), timeout_s=CHANGE_TIMEOUT_S)
+        return MemberChangeResponse.FromString(body)
 
     async def hold(self, request: HoldRequest) -> HoldResponse:
         """Hold a shard through any reachable node."""
-        with _as_cluster_errors():
-            return await self._transport.hold(request, HOLD_TIMEOUT_S)
+        body = await self._calls.call(HOLD, request.SerializeToString(), timeout_s=HOLD_TIMEOUT_S, may_repeat=True)
+        return HoldResponse.FromString(body)
 
     async def release(self, request: ReleaseHoldRequest) -> ReleaseHoldResponse:
-        """End the hold of a shard through any reachable node."""
-        with _as_cluster_errors():
-            return await self._transport.release_hold(request, HOLD_TIMEOUT_S)
+        """End a hold through any reachable node. A repeated call may report the hold as expired, which is safe."""
+        body = await self._calls.call(RELEASE, request.SerializeToString(), timeout_s=HOLD_TIMEOUT_S, may_repeat=True)
+        return ReleaseHoldResponse.FromString(body)
 
     async def relay_checkpoint(self, shard: int, authorization: str | None, read: ReadFn, send: SendFn) -> None:
         """Relay a ``Checkpoint`` call to the first member of the shard that creates one.
@@ -81,8 +81,10 @@ class RemoteAdmin:
         if shard >= topology.shard_count:
             raise BadRequest(SHARD_KEY, f"is {shard}, but the shard count is {topology.shard_count}")
         for address in topology.replicas(shard):
-            with _as_cluster_errors():
+            try:
                 call = self._transport.checkpoint(address, authorization)
+            except ClientClosedError:
+                raise Unavailable("this gateway is shutting down; retry on another gateway") from None
             try:
                 try:
                     first = await _receive(call, address)
@@ -115,11 +117,3 @@ async def _receive(call: Any, address: str) -> CheckpointResponse | None:
             raise RpcFailure(error) from None
         raise Unavailable(f"{address}: {failure.details()}") from None
     return response if isinstance(response, CheckpointResponse) else None
-
-
-@contextmanager
-def _as_cluster_errors() -> Iterator[None]:
-    try:
-        yield
-    except errors.DurableStreamError as error:
-        raise to_exception(error) from error

@@ -10,8 +10,7 @@ import grpc
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.transport import GrpcTransport
-from durable_streams_cluster.gateway.errors import describe_connection_failure
-from durable_streams_cluster.gateway.topology import TopologyWatcher
+from durable_streams_cluster.gateway.topology import TopologyWatcher, describe_connection_failure
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, GrpcChannel
 from durable_streams_proto.v1.streams_pb2 import LinkFrames
 

@@ -7,8 +7,7 @@ from functools import partial
 
 from durable_streams_client.transport.grpc.discovery import decode_slots
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.gateway.errors import describe_connection_failure
-from durable_streams_cluster.gateway.topology import TopologyWatcher
+from durable_streams_cluster.gateway.topology import TopologyWatcher, describe_connection_failure
 from durable_streams_cluster.routing.channel import Channel
 from durable_streams_cluster.routing.metrics import collect_routing_metrics
 from durable_streams_cluster.routing.router import Router

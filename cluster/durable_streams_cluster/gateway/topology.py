@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from itertools import count
 
-from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.errors import AuthenticationError, DurableStreamError, PermissionDeniedError
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.membership.topology import deployment_of
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -16,6 +16,15 @@ log = logging.getLogger(__name__)
 RECONNECT_DELAY_S = 0.25
 """Delay between the end of a ``WatchTopology`` call and the next call."""
 GATEWAY_NODE_NAME = "gateway"
+TOKEN_REJECTED = "the cluster rejected this gateway's token (DURABLE_STREAMS_TOKEN, or the auth-file)"  # noqa: S105
+
+
+def describe_connection_failure(error: DurableStreamError, *, with_advice: bool = False) -> str:
+    """Return why a call to a node failed. ``with_advice`` adds how to reach a node, for the operator."""
+    if isinstance(error, AuthenticationError | PermissionDeniedError):
+        return f"{TOKEN_REJECTED}: {error}"
+    advice = "start a node there (durable-streams serve), or set --target to a node's --grpc address"
+    return f"{error}. Next step: {advice}" if with_advice else str(error)
 
 
 class TopologyWatcher:
@@ -51,6 +60,11 @@ class TopologyWatcher:
         """Return the addresses that serve a shard: its own nodes, then the other targets, which forward to it."""
         own_targets = [target for target, report in self._reports.items() if report.shard == shard]
         return list(dict.fromkeys([*own_targets, *map(self.resolve, self._nodes.get(shard, ())), *self.targets]))
+
+    def all_members(self) -> list[str]:
+        """Return the addresses of all nodes, starting with the targets that are connected."""
+        advertised = [self.resolve(address) for nodes in self._nodes.values() for address in nodes]
+        return list(dict.fromkeys([*self._reports, *self.targets, *advertised]))
 
     def replicas(self, shard: int) -> list[str]:
         """Return the addresses of the shard's own nodes, in an order that does not depend on which target is up."""

@@ -1,10 +1,10 @@
 """Handlers of the ``Streams`` RPCs. They apply the same validation and authorization as the HTTP API."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar, cast
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture
@@ -17,8 +17,8 @@ from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.broadcast import BroadcastCall
 from durable_streams_cluster.grpc_api.codec import WriteOperation
+from durable_streams_cluster.grpc_api.control_link import ControlHandlers, ControlService
 from durable_streams_cluster.grpc_api.errors import (
     NOT_JOINED,
     RpcFailure,
@@ -30,12 +30,13 @@ from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
 from durable_streams_cluster.grpc_api.write import Lookup, WriteCall, count_append
 from durable_streams_cluster.membership.topology import deployment_of
+from durable_streams_cluster.routing.calls import NoStreams
 from durable_streams_cluster.routing.link_server import LinkServer
+from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.streams.commands import Append, Create, Fork, WriteCommand
 from durable_streams_cluster.streams.outcomes import StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
-from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 if TYPE_CHECKING:
@@ -72,6 +73,8 @@ class StreamsBackend:
     topology: TopologySource
     links: LinkServer | None
     """The server of the gateways' links. None on a gateway."""
+    control_services: Sequence[ControlService] = ()
+    """Everything that a gateway may call on its control link."""
 
 
 class StreamsHandlers:
@@ -82,7 +85,6 @@ class StreamsHandlers:
 
     Args:
         backend: Resolved when the node joins a cluster. Until then, handlers that need it raise ``Unavailable``.
-        broadcaster: Carries the messages of the ``Broadcast`` RPC.
         budget: The response budget, shared with the HTTP frontend.
         limits: Request limits.
         metrics: Receives the metrics of appends and reads.
@@ -93,14 +95,12 @@ class StreamsHandlers:
         self,
         *,
         backend: WriteOnce[StreamsBackend],
-        broadcaster: Broadcaster,
         budget: ResponseBudget,
         limits: Limits,
         metrics: Metrics,
         span_factory: "SpanFactory | None",
     ) -> None:
         self._backend = backend
-        self._broadcaster = broadcaster
         self.budget = budget
         self._limits = limits
         self._metrics = metrics
@@ -115,7 +115,6 @@ class StreamsHandlers:
         """The open ``Write`` calls and their peers."""
         self._link_calls: dict[LinkCall, str] = {}
         """The open ``Link`` calls and their peers."""
-        self._broadcast_calls: dict[BroadcastCall, None] = {}
 
     def reauthenticate(self) -> None:
         """End all streaming calls, so that their clients reconnect and authenticate again."""
@@ -156,11 +155,7 @@ class StreamsHandlers:
                 call.end()
 
     def _end_bidirectional_calls(self) -> None:
-        calls: list[WriteCall | LinkCall | BroadcastCall] = [
-            *self._write_calls,
-            *self._link_calls,
-            *self._broadcast_calls,
-        ]
+        calls: list[WriteCall | LinkCall] = [*self._write_calls, *self._link_calls]
         for call in calls:
             call.end()
 
@@ -192,21 +187,6 @@ class StreamsHandlers:
         if not isinstance(result, StreamInfo):
             raise RpcFailure(encode_read_rejection(result))
         return codec.encode_head(result)
-
-    async def broadcast(
-        self,
-        caller: Caller,
-        read: Callable[[], Awaitable[object]],
-        write: Callable[[pb.BroadcastBatch], Awaitable[None]],
-    ) -> None:
-        """Relay a gateway's broadcast messages until the call ends."""
-        call = BroadcastCall(self._broadcaster)
-        self._broadcast_calls[call] = None
-        try:
-            with caller.on_expiry(call.end):
-                await call.run(read, write)
-        finally:
-            del self._broadcast_calls[call]
 
     async def list_streams(self, request: pb.ListRequest, principal: Principal) -> pb.ListResponse:
         """Return one page of the stream listing."""
@@ -256,7 +236,12 @@ class StreamsHandlers:
         if shard >= len(shards):
             raise BadRequest(SHARD_KEY, f"is {shard}, but the shard count is {len(shards)}")
         await accept(deployment)
-        call = LinkCall(backend.links, LinkGuard(shards[shard], self._paths, self._limits, self._metrics), read, send)
+        if shard == ANY_SHARD:
+            calls = ControlHandlers(backend.control_services, caller.principal)
+            call = LinkCall(backend.links, cast("StreamService", NoStreams()), calls, read, send)
+        else:
+            guard = LinkGuard(shards[shard], self._paths, self._limits, self._metrics)
+            call = LinkCall(backend.links, guard, None, read, send)
         self._link_calls[call] = caller.peer
         if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.
             call.end()

@@ -6,12 +6,13 @@ from collections.abc import Awaitable, Callable
 
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.grpc_api.control_link import ControlHandlers
 from durable_streams_cluster.routing.channel import MAX_FRAME_BYTES, Receiver
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 SHARD_KEY = "ds-shard"
-"""Key of the request metadata of ``Link`` that names the shard."""
+"""Key of the request metadata of ``Link`` that names the shard, or ``ANY_SHARD`` for a control link."""
 DEPLOYMENT_KEY = "ds-deployment"
 """Key of the initial metadata of ``Link`` that carries the node's deployment ID."""
 MAX_BATCH_BYTES = 256 * KIB
@@ -108,13 +109,20 @@ class GrpcChannel:
 class LinkCall:
     """The node's end of one ``Link`` call."""
 
-    def __init__(self, server: LinkServer, streams: StreamService, read: Read, write: Write) -> None:
+    def __init__(
+        self, server: LinkServer, streams: StreamService, calls: ControlHandlers | None, read: Read, write: Write
+    ) -> None:
         self._channel = GrpcChannel(read, write)
-        self._link = server.accept(self._channel, streams)
+        self._calls = calls
+        self._link = server.accept(self._channel, streams, calls)
 
     def end(self) -> None:
-        """Ask the gateway to open a new call, and end this one once its writes have their results."""
+        """Ask the gateway to open a new call, and end this one once its writes and calls have their results."""
         self._link.drain()
+        if self._calls is not None:
+            # A drained link that has calls does not close by itself, but the gateway's credentials may have expired.
+            call_later = asyncio.get_running_loop().call_later
+            self._calls.stop(lambda: call_later(CLOSE_TIMEOUT_S, self._link.close, "the link has drained"))
 
     async def run(self) -> None:
         """Serve the link until it closes."""

@@ -16,6 +16,7 @@ from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner, abort
+from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_proto.slots import MAX_SHARDS
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsServicer, add_StreamsServicer_to_server
@@ -86,20 +87,14 @@ class _StreamsServicer(StreamsServicer):
             "WatchTopology", context, allow_any_principal, lambda _: self._handlers.watch_topology(context.write)
         )
 
-    async def Broadcast(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
-        await self._runner.run_streaming(
-            "Broadcast",
-            context,
-            Principal.check_gateway,
-            lambda caller: self._handlers.broadcast(caller, context.read, context.write),
-        )
-
     async def Link(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         async def accept(deployment: str) -> None:
             await context.send_initial_metadata(((DEPLOYMENT_KEY, deployment),))
 
         async def link(caller: Caller) -> None:
-            await self._handlers.link(caller, requested_shard(context), accept, context.read, context.write)
+            is_control_link = dict(context.invocation_metadata() or ()).get(SHARD_KEY) == str(ANY_SHARD)
+            shard = ANY_SHARD if is_control_link else requested_shard(context)
+            await self._handlers.link(caller, shard, accept, context.read, context.write)
 
         await self._runner.run_streaming("Link", context, Principal.check_link, link)
 

@@ -8,7 +8,7 @@ Modules:
     write_queue: The admission, order and timeouts of a shard client's writes.
     read_coalescer: The sharing of identical concurrent reads.
     tailer, tail_cache: One live read per stream, shared by all local readers.
-    calls: Calls between shards.
+    calls: The handlers of calls, and calls between shards.
     metrics: The metrics of the shard clients.
     client_link, link_server: The two ends of a link.
     link_writes: The server end's submission of writes, and the drain.
@@ -21,7 +21,7 @@ Modules:
     directory: The record of shards, members and slots, and the rules for changing it.
     directory_service, directory_client, directory_cache: Its storage on shard 0, and each node's view and copy of it.
     balancing, balancer: The rules that spread leaders over machines, and their execution.
-    broadcast_relay: The relay of broadcast messages to the other shards.
+    broadcast_relay: The relay of broadcast messages to the other shards and to gateways.
     listing: The merge of the shards' listings.
     assignment: The assignment of slots to a new shard, and the check of a node's settings against its data.
 """

@@ -9,24 +9,63 @@ import msgspec
 from durable_streams_cluster.api.shards import Method, Request, Response
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
+from durable_streams_cluster.common.text import quote_value
 from durable_streams_cluster.routing.link_calls import CallHandlers
 from durable_streams_cluster.routing.messages import encode
 from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_proto.slots import SlotMap
 
-_NOT_ALLOWED = "is not allowed on a link without a deployment ID"
+
+class CallTable:
+    """The ``CallHandlers`` that decode requests for the registered handlers. Any other method raises ``BadRequest``."""
+
+    def __init__(self) -> None:
+        self._handlers: dict[str, tuple[type, Callable[[Any], Awaitable[Any]]]] = {}
+        self._stream_handlers: dict[str, tuple[type, Callable[[Any], AsyncIterator[Any]]]] = {}
+
+    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
+        """Register this node's handler for ``call``."""
+        self._handlers[method.name] = method.request_type, handler
+
+    def serve_stream(
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
+    ) -> None:
+        """Register this node's handler for ``stream``."""
+        self._stream_handlers[method.name] = method.request_type, handler
+
+    async def handle_call(self, method: str, request: bytes) -> bytes:
+        """Execute a call from a link and return its response."""
+        if method not in self._handlers:
+            raise self._unknown_method(method)
+        request_type, handler = self._handlers[method]
+        return encode(await handler(_decode(request, request_type)))
+
+    async def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
+        """Execute a streaming call from a link and yield its responses."""
+        if method not in self._stream_handlers:
+            raise self._unknown_method(method)
+        request_type, handler = self._stream_handlers[method]
+        responses = handler(_decode(request, request_type))
+        try:
+            async for response in responses:
+                yield encode(response)
+        finally:
+            if isinstance(responses, AsyncGenerator):
+                await responses.aclose()
+
+    def _unknown_method(self, method: str) -> Exception:
+        return BadRequest("method", f"{quote_value(method)} is not allowed on this link")
 
 
-class RoutedShardCalls:
+class RoutedShardCalls(CallTable):
     """The ``ShardCalls`` of a node of a sharded cluster, and the ``CallHandlers`` for the links that it accepts."""
 
     def __init__(self, shard: int, slots: SlotMap, client_of: Callable[[int], ShardClient]) -> None:
         """Create the calls of a node of ``shard``. ``client_of`` is only asked for the other shards."""
+        super().__init__()
         self.shard = shard
         self.slots = slots
         self._client_of = client_of
-        self._handlers: dict[str, tuple[type, Callable[[Any], Awaitable[Any]]]] = {}
-        self._stream_handlers: dict[str, tuple[type, Callable[[Any], AsyncIterator[Any]]]] = {}
 
     async def call(
         self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float
@@ -47,37 +86,7 @@ class RoutedShardCalls:
             return self._client_of(shard).stream(method, request)
         return self._stream_handlers[method.name][1](request)
 
-    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
-        """Register this node's handler for ``call``."""
-        self._handlers[method.name] = method.request_type, handler
-
-    def serve_stream(
-        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
-    ) -> None:
-        """Register this node's handler for ``stream``."""
-        self._stream_handlers[method.name] = method.request_type, handler
-
-    async def handle_call(self, method: str, request: bytes) -> bytes:
-        """Execute another shard's call and return its response."""
-        if method not in self._handlers:
-            raise self._unknown_method(method)
-        request_type, handler = self._handlers[method]
-        return encode(await handler(msgspec.msgpack.decode(request, type=request_type)))
-
-    async def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
-        """Execute another shard's streaming call and yield its responses."""
-        if method not in self._stream_handlers:
-            raise self._unknown_method(method)
-        request_type, handler = self._stream_handlers[method]
-        responses = handler(msgspec.msgpack.decode(request, type=request_type))
-        try:
-            async for response in responses:
-                yield encode(response)
-        finally:
-            if isinstance(responses, AsyncGenerator):
-                await responses.aclose()
-
-    def _unknown_method(self, method: str) -> Unavailable:
+    def _unknown_method(self, method: str) -> Exception:
         return Unavailable(f"shard {self.shard} has no handler for {method}; it is starting or runs an older version")
 
 
@@ -100,11 +109,18 @@ class RestrictedCalls:
 
     def _check(self, method: str) -> None:
         if method not in self._methods:
-            raise BadRequest("method", _NOT_ALLOWED)
+            raise BadRequest("method", "is not allowed on a link without a deployment ID")
 
 
 class NoStreams:
-    """The stand-in for the ``StreamService`` of a link without a deployment ID. Every use raises ``BadRequest``."""
+    """The stand-in for the ``StreamService`` of a link that carries only calls. Every use raises ``BadRequest``."""
 
     def __getattr__(self, name: str) -> NoReturn:
-        raise BadRequest(name, _NOT_ALLOWED)
+        raise BadRequest(name, "is not allowed on a link that carries only calls")
+
+
+def _decode(request: bytes, request_type: type) -> Any:
+    try:
+        return msgspec.msgpack.decode(request, type=request_type)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BadRequest("request", f"cannot be decoded: {error}") from None

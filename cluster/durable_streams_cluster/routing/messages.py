@@ -41,6 +41,8 @@ STREAM_WINDOW_BYTES = MIB
 """The flow control window of a streaming call: the cost of unconsumed items at which the server pauses it."""
 ITEM_OVERHEAD_BYTES = 128
 """The cost of an item of a streaming call, in addition to its size."""
+ANY_SHARD = -1
+"""The shard number of a gateway's control link, which any node serves. That link carries only calls."""
 
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -24,7 +24,16 @@ from durable_streams_cluster.routing.channel import Dialer
 from durable_streams_cluster.routing.client_link import ClientLink, Interrupted, OnFollowEnd
 from durable_streams_cluster.routing.connector import Connector
 from durable_streams_cluster.routing.endpoint import TICK_S, call_at_next_tick
-from durable_streams_cluster.routing.messages import Call, Head, ListStreams, Read, Request, ShardStatus, encode
+from durable_streams_cluster.routing.messages import (
+    ANY_SHARD,
+    Call,
+    Head,
+    ListStreams,
+    Read,
+    Request,
+    ShardStatus,
+    encode,
+)
 from durable_streams_cluster.routing.read_coalescer import ReadCoalescer, ReadKey
 from durable_streams_cluster.routing.tailer import TailerPool
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S, WriteQueue
@@ -75,6 +84,7 @@ class ShardClient:
             on_status_change: Called when ``is_connected``, the leader or the term may have changed.
         """
         self._name = "the cluster" if is_only_shard else f"shard {shard}"
+        self._is_control_link = shard == ANY_SHARD
         self._on_status_change = on_status_change
         self._reported_status: tuple[bool, str, int] | None = None
         self._writes = WriteQueue(self._name, limits, metrics.commit_sampler, self.start)
@@ -255,7 +265,9 @@ class ShardClient:
         if self._link is not previous:
             self._link_changed.set()
             if previous is not None:
-                previous.interrupt(previous.close_reason or "the member cannot serve it", streaming_calls=False)
+                # A gateway must receive broadcasts on the link that it publishes on, or it would receive its own.
+                reason = previous.close_reason or "the member cannot serve it"
+                previous.interrupt(reason, streaming_calls=self._is_control_link)
             if self._link is not None:
                 self.tailers.resume()
         self._report_status_change()

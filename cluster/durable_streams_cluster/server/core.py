@@ -76,7 +76,6 @@ class NodeCore:
         )
         self.grpc_handlers = StreamsHandlers(
             backend=self.grpc_backend,
-            broadcaster=self.broadcaster,
             budget=ResponseBudget(config.limits),
             limits=config.limits,
             metrics=metrics,

@@ -25,6 +25,7 @@ class FeatureSet:
         parts = self._parts = tuple(contributions)
         self.http = [extension for part in parts for extension in part.http]
         self.rpc_handlers = {name: handler for part in parts for name, handler in part.rpc_handlers.items()}
+        self.control_services = [service for part in parts for service in part.control_services]
         self.tasks = {name: task for part in parts for name, task in part.tasks.items()}
         self.leader_tasks = {name: task for part in parts for name, task in part.leader_tasks.items()}
         self._topics = [topic for part in parts for topic in part.topics.items()]

@@ -24,7 +24,7 @@ from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.features.interface import GatewayContext
 from durable_streams_cluster.gateway.admin import RemoteAdmin
-from durable_streams_cluster.gateway.broadcast import BroadcastClient
+from durable_streams_cluster.gateway.control import ControlClient
 from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
 from durable_streams_cluster.gateway.shards import ShardConnections
 from durable_streams_cluster.gateway.topology import GatewayTopology, TopologyWatcher
@@ -38,6 +38,7 @@ from durable_streams_cluster.http_api.openapi.general import describe_ops
 from durable_streams_cluster.http_api.tracing import TracedApp
 from durable_streams_cluster.http_api.whoami import build_whoami_routes
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
+from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.server.features import GRPC_SERVICES, build_gateway_features
 from durable_streams_cluster.server.readiness import Readiness, build_ops_server
 from durable_streams_cluster.server.security import Reloader, Security
@@ -81,7 +82,7 @@ async def run_gateway(
     security = Security(config.auth_file, config.tls, clock=clock, supervisor=Supervisor(metrics))
     token = config.token or (GatewayTokenProvider(security, clock) if security.signing_key is not None else None)
     try:
-        transport = GrpcTransport(config.target, token, _upstream_tls(config), retry_on_overload=False)
+        transport = GrpcTransport(config.target, token, _upstream_tls(config))
     except OSError as error:
         raise ConfigError(f"target-ca: {error}") from None
     gateway = Gateway(
@@ -176,12 +177,14 @@ class Gateway:
         streams = self.streams = self._shards.router
         self._topology.on_report.append(self._on_topology)
         broadcaster = self._broadcaster = Broadcaster(None)
-        self._broadcasts = BroadcastClient(transport)
-        broadcaster.subscribe(self._broadcasts, self._broadcasts.publish)
+        control = self._control = ControlClient(
+            self._topology.all_members, partial(self._dialer, ANY_SHARD), limits, metrics
+        )
+        self._has_topology = asyncio.Event()
         features = self._features = build_gateway_features(
             GatewayContext(
                 config=config,
-                transport=transport,
+                control=control,
                 streams=streams,
                 clock=clock,
                 rng=SystemRandom(),
@@ -192,7 +195,7 @@ class Gateway:
             )
         )
         broadcaster.subscribe(self, features.deliver)
-        admin = RemoteAdmin(transport, self._topology)
+        admin = RemoteAdmin(control, transport, self._topology)
         admin_routes = partial(
             build_admin_routes,
             admin=admin,
@@ -234,7 +237,6 @@ class Gateway:
         self._grpc_backend = WriteOnce[StreamsBackend]()
         self._grpc_handlers = StreamsHandlers(
             backend=self._grpc_backend,
-            broadcaster=broadcaster,
             budget=app.budget,
             limits=limits,
             metrics=metrics,
@@ -281,7 +283,7 @@ class Gateway:
             "file-reload": partial(
                 self._security.watch, self._supervisor, reloaders=[_build_tls_reloader(self._transport)]
             ),
-            "broadcast": partial(self._broadcasts.run, partial(self._broadcaster.publish, self._broadcasts)),
+            "broadcast": self._exchange_broadcasts,
             **self._features.tasks,
         }
         self._tasks = [asyncio.create_task(self._supervisor.run(name, task), name=name) for name, task in tasks.items()]
@@ -298,9 +300,12 @@ class Gateway:
         public_url = self._config.public_url
         return "" if public_url is None else public_url.rstrip("/") + paths.PREFIX[:-1].decode()
 
-    def _on_topology(self, report: TopologyResponse) -> None:
-        for shard in report.shards:  # Subscriptions, broadcasts and the admin API must outlive the targets' shards.
-            self._transport.discover_shard(shard.number)
+    async def _exchange_broadcasts(self) -> None:
+        await self._has_topology.wait()  # An earlier attempt to dial would fail, and delay the next one.
+        await self._control.exchange_broadcasts(self._broadcaster)
+
+    def _on_topology(self, _: TopologyResponse) -> None:
+        self._has_topology.set()
         if self._grpc_backend.value is None:
             topology = GatewayTopology(self._topology)
             self._grpc_backend.set(StreamsBackend(streams=self.streams, topology=topology, links=None))
@@ -328,6 +333,7 @@ class Gateway:
             await asyncio.wait(self._tasks, timeout=CANCEL_TIMEOUT_S)
         await self._features.aclose()
         await self._shards.aclose()
+        await self._control.aclose()
         await self._dialer.aclose()
         await self._transport.aclose()
         await asyncio.gather(*listeners)

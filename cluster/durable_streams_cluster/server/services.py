@@ -23,6 +23,7 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.features.interface import NodeContext
+from durable_streams_cluster.grpc_api.control_admin import serve_admin_calls
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend
 from durable_streams_cluster.http_api.admin.routes import build_admin_routes
 from durable_streams_cluster.http_api.app import HttpApp
@@ -35,10 +36,10 @@ from durable_streams_cluster.replica.effects import ReplicaEvent
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.routing.assignment import check_assignment
-from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay
+from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay, GatewayBroadcasts
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
-from durable_streams_cluster.routing.messages import ShardStatus
+from durable_streams_cluster.routing.messages import ANY_SHARD, ShardStatus
 from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.features import FeatureSet
@@ -239,6 +240,11 @@ class NodeServices(Generic[F]):
         grpc_backend = StreamsBackend(
             streams=streams,
             links=self._gateway_links,
+            control_services=[
+                partial(serve_admin_calls, admin),
+                lambda calls, _: GatewayBroadcasts(broadcaster, calls),
+                *features.control_services,
+            ],
             topology=TopologyPublisher(
                 stored_identity=stored_identity,
                 client_address=client_address,
@@ -390,6 +396,10 @@ class NodeServices(Generic[F]):
                 link.drain()
 
     def _gateway_link_status(self, shard: int) -> ShardStatus:
+        if shard == ANY_SHARD:
+            # Always available. A gateway leaves a node that does not claim to lead as soon as it finds one that does.
+            knows_leader = self._gateway_link_status(self.shards.shard).is_available
+            return ShardStatus(is_leader=knows_leader, leader="", last_stream_id=0)
         if shard != self.shards.shard:
             return self.sharded.forwarding_status(shard) if self.sharded is not None else UNAVAILABLE
         peers = self._endpoint.transport.client_addresses if self._endpoint is not None else {}

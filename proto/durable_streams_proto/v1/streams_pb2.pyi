@@ -55,49 +55,6 @@ class LinkFrames(_message.Message):
 Global___LinkFrames: _TypeAlias = LinkFrames  # noqa: Y015
 
 @_typing.final
-class BroadcastBatch(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    MESSAGES_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___BroadcastMessage]: ...
-    def __init__(
-        self,
-        *,
-        messages: _abc.Iterable[Global___BroadcastMessage] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___BroadcastBatch: _TypeAlias = BroadcastBatch  # noqa: Y015
-
-@_typing.final
-class BroadcastMessage(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TOPIC_FIELD_NUMBER: _builtins.int
-    PAYLOAD_FIELD_NUMBER: _builtins.int
-    topic: _builtins.str
-    """Every subscriber of this topic receives the message."""
-    payload: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        topic: _builtins.str = ...,
-        payload: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload", "topic", b"topic"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___BroadcastMessage: _TypeAlias = BroadcastMessage  # noqa: Y015
-
-@_typing.final
 class TopologyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -89,11 +89,6 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.TopologyRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.TopologyResponse.FromString,
                 _registered_method=True)
-        self.Broadcast = channel.stream_stream(
-                '/durable_streams.v1.Streams/Broadcast',
-                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
-                _registered_method=True)
         self.Link = channel.stream_stream(
                 '/durable_streams.v1.Streams/Link',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.LinkFrames.SerializeToString,
@@ -206,19 +201,11 @@ class StreamsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Broadcast(self, request_iterator, context):
-        """Gateways only: exchanges ephemeral messages that bypass the Raft log, such as Yjs awareness updates. Each message is
-        sent immediately and at most once to all other participants. There are no acknowledgements; publishers compensate for
-        loss by publishing their state again.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Link(self, request_iterator, context):
         """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
         applications must not use. Requires the scopes `all:*` and `all:__ds/`. The request metadata "ds-shard" names the
-        shard; a node of another shard forwards to it.
+        shard; a node of another shard forwards to it. With -1, the call carries the gateway's admin, broadcast and
+        subscription requests instead.
 
         The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
         cluster ID.
@@ -284,11 +271,6 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.WatchTopology,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.TopologyRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.TopologyResponse.SerializeToString,
-            ),
-            'Broadcast': grpc.stream_stream_rpc_method_handler(
-                    servicer.Broadcast,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
             ),
             'Link': grpc.stream_stream_rpc_method_handler(
                     servicer.Link,
@@ -593,33 +575,6 @@ class Streams(object):
             '/durable_streams.v1.Streams/WatchTopology',
             durable__streams__proto_dot_v1_dot_streams__pb2.TopologyRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.TopologyResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Broadcast(request_iterator,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.stream_stream(
-            request_iterator,
-            target,
-            '/durable_streams.v1.Streams/Broadcast',
-            durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.SerializeToString,
-            durable__streams__proto_dot_v1_dot_streams__pb2.BroadcastBatch.FromString,
             options,
             channel_credentials,
             insecure,

@@ -95,15 +95,11 @@ class StreamsStub:
     sending it to the leader saves one hop. An advertised address may reach a different server from the client's network,
     so a client should call WatchTopology on each new address first and verify the cluster ID and node name.
     """
-    Broadcast: _grpc.StreamStreamMultiCallable[_streams_pb2.BroadcastBatch, _streams_pb2.BroadcastBatch]
-    """Gateways only: exchanges ephemeral messages that bypass the Raft log, such as Yjs awareness updates. Each message is
-    sent immediately and at most once to all other participants. There are no acknowledgements; publishers compensate for
-    loss by publishing their state again.
-    """
     Link: _grpc.StreamStreamMultiCallable[_streams_pb2.LinkFrames, _streams_pb2.LinkFrames]
     """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
     applications must not use. Requires the scopes `all:*` and `all:__ds/`. The request metadata "ds-shard" names the
-    shard; a node of another shard forwards to it.
+    shard; a node of another shard forwards to it. With -1, the call carries the gateway's admin, broadcast and
+    subscription requests instead.
 
     The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
     cluster ID.
@@ -164,15 +160,11 @@ class StreamsAsyncStub(StreamsStub):
     sending it to the leader saves one hop. An advertised address may reach a different server from the client's network,
     so a client should call WatchTopology on each new address first and verify the cluster ID and node name.
     """
-    Broadcast: _aio.StreamStreamMultiCallable[_streams_pb2.BroadcastBatch, _streams_pb2.BroadcastBatch]  # type: ignore[assignment]
-    """Gateways only: exchanges ephemeral messages that bypass the Raft log, such as Yjs awareness updates. Each message is
-    sent immediately and at most once to all other participants. There are no acknowledgements; publishers compensate for
-    loss by publishing their state again.
-    """
     Link: _aio.StreamStreamMultiCallable[_streams_pb2.LinkFrames, _streams_pb2.LinkFrames]  # type: ignore[assignment]
     """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
     applications must not use. Requires the scopes `all:*` and `all:__ds/`. The request metadata "ds-shard" names the
-    shard; a node of another shard forwards to it.
+    shard; a node of another shard forwards to it. With -1, the call carries the gateway's admin, broadcast and
+    subscription requests instead.
 
     The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
     cluster ID.
@@ -298,17 +290,6 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def Broadcast(
-        self,
-        request_iterator: _MaybeAsyncIterator[_streams_pb2.BroadcastBatch],
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_streams_pb2.BroadcastBatch], _abc.AsyncIterator[_streams_pb2.BroadcastBatch]]:
-        """Gateways only: exchanges ephemeral messages that bypass the Raft log, such as Yjs awareness updates. Each message is
-        sent immediately and at most once to all other participants. There are no acknowledgements; publishers compensate for
-        loss by publishing their state again.
-        """
-
-    @_abc_1.abstractmethod
     def Link(
         self,
         request_iterator: _MaybeAsyncIterator[_streams_pb2.LinkFrames],
@@ -316,7 +297,8 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_streams_pb2.LinkFrames], _abc.AsyncIterator[_streams_pb2.LinkFrames]]:
         """Gateways only: carries a gateway's writes, reads and live reads for one shard, in an internal protocol that
         applications must not use. Requires the scopes `all:*` and `all:__ds/`. The request metadata "ds-shard" names the
-        shard; a node of another shard forwards to it.
+        shard; a node of another shard forwards to it. With -1, the call carries the gateway's admin, broadcast and
+        subscription requests instead.
 
         The server sends its initial metadata immediately. "ds-deployment" is the deployment ID or, with one shard, the
         cluster ID.

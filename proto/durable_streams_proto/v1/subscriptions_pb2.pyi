@@ -53,40 +53,6 @@ SUBSCRIPTION_TYPE_PULL_WAKE: SubscriptionType.ValueType  # 2
 Global___SubscriptionType: _TypeAlias = SubscriptionType  # noqa: Y015
 
 @_typing.final
-class OnBehalfOf(_message.Message):
-    """The principal for which a gateway makes a request. The server rejects it unless the caller is a gateway."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SCOPES_FIELD_NUMBER: _builtins.int
-    OWNER_FIELD_NUMBER: _builtins.int
-    CREDENTIAL_FIELD_NUMBER: _builtins.int
-    owner: _builtins.str
-    """The principal's name, which owns the subscriptions that it creates. Empty if it has none."""
-    credential: _builtins.bytes
-    """An opaque reference to the principal's credential, by which the node detects revocation. Empty if the gateway does
-    not authenticate clients; the node then uses the gateway's own credential.
-    """
-    @_builtins.property
-    def scopes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The principal's scopes, as in a token's `scope` claim."""
-
-    def __init__(
-        self,
-        *,
-        scopes: _abc.Iterable[_builtins.str] | None = ...,
-        owner: _builtins.str = ...,
-        credential: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "owner", b"owner", "scopes", b"scopes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___OnBehalfOf: _TypeAlias = OnBehalfOf  # noqa: Y015
-
-@_typing.final
 class SubscriptionSpec(_message.Message):
     """The immutable configuration of a subscription. It needs a pattern, streams, or both."""
 
@@ -424,29 +390,19 @@ class CreateSubscriptionRequest(_message.Message):
 
     SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
-    ON_BEHALF_OF_FIELD_NUMBER: _builtins.int
-    BASE_URL_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     """Follows the rules for stream paths, and has at most 256 bytes."""
-    base_url: _builtins.str
-    """Gateways only: the URL prefix of streams as the client sees it, such as https://HOST/v1/stream. Callback and JWKS URLs
-    start with it, unless the node has a public URL configured. Defaults to the node's own URL.
-    """
     @_builtins.property
     def spec(self) -> Global___SubscriptionSpec: ...
-    @_builtins.property
-    def on_behalf_of(self) -> Global___OnBehalfOf: ...
     def __init__(
         self,
         *,
         subscription_id: _builtins.str = ...,
         spec: Global___SubscriptionSpec | None = ...,
-        on_behalf_of: Global___OnBehalfOf | None = ...,
-        base_url: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_url", b"base_url", "on_behalf_of", b"on_behalf_of", "spec", b"spec", "subscription_id", b"subscription_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "subscription_id", b"subscription_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -481,19 +437,15 @@ class GetSubscriptionRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
-    ON_BEHALF_OF_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
-    @_builtins.property
-    def on_behalf_of(self) -> Global___OnBehalfOf: ...
     def __init__(
         self,
         *,
         subscription_id: _builtins.str = ...,
-        on_behalf_of: Global___OnBehalfOf | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of", "subscription_id", b"subscription_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscription_id", b"subscription_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -523,17 +475,12 @@ Global___GetSubscriptionResponse: _TypeAlias = GetSubscriptionResponse  # noqa: 
 class ListSubscriptionsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ON_BEHALF_OF_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def on_behalf_of(self) -> Global___OnBehalfOf: ...
     def __init__(
         self,
-        *,
-        on_behalf_of: Global___OnBehalfOf | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -564,19 +511,15 @@ class DeleteSubscriptionRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
-    ON_BEHALF_OF_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
-    @_builtins.property
-    def on_behalf_of(self) -> Global___OnBehalfOf: ...
     def __init__(
         self,
         *,
         subscription_id: _builtins.str = ...,
-        on_behalf_of: Global___OnBehalfOf | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of", "subscription_id", b"subscription_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscription_id", b"subscription_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -603,24 +546,20 @@ class LinkStreamsRequest(_message.Message):
 
     SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
     PATHS_FIELD_NUMBER: _builtins.int
-    ON_BEHALF_OF_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 1,000 paths."""
 
-    @_builtins.property
-    def on_behalf_of(self) -> Global___OnBehalfOf: ...
     def __init__(
         self,
         *,
         subscription_id: _builtins.str = ...,
         paths: _abc.Iterable[_builtins.str] | None = ...,
-        on_behalf_of: Global___OnBehalfOf | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of", "paths", b"paths", "subscription_id", b"subscription_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["paths", b"paths", "subscription_id", b"subscription_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -647,24 +586,20 @@ class UnlinkStreamsRequest(_message.Message):
 
     SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
     PATHS_FIELD_NUMBER: _builtins.int
-    ON_BEHALF_OF_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 1,000 paths."""
 
-    @_builtins.property
-    def on_behalf_of(self) -> Global___OnBehalfOf: ...
     def __init__(
         self,
         *,
         subscription_id: _builtins.str = ...,
         paths: _abc.Iterable[_builtins.str] | None = ...,
-        on_behalf_of: Global___OnBehalfOf | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of", "paths", b"paths", "subscription_id", b"subscription_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["paths", b"paths", "subscription_id", b"subscription_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -692,7 +627,6 @@ class ClaimRequest(_message.Message):
     SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
     WORKER_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
-    ON_BEHALF_OF_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     worker: _builtins.str
     """The worker's display name: 1 to 256 characters."""
@@ -700,19 +634,16 @@ class ClaimRequest(_message.Message):
     """A random value of up to 64 characters. If the first attempt acquired the lease, a retry with the same key receives
     that lease and not ALREADY_CLAIMED.
     """
-    @_builtins.property
-    def on_behalf_of(self) -> Global___OnBehalfOf: ...
     def __init__(
         self,
         *,
         subscription_id: _builtins.str = ...,
         worker: _builtins.str = ...,
         idempotency_key: _builtins.str = ...,
-        on_behalf_of: Global___OnBehalfOf | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf_of", b"on_behalf_of"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key", "on_behalf_of", b"on_behalf_of", "subscription_id", b"subscription_id", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key", "subscription_id", b"subscription_id", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -872,43 +803,6 @@ class ReleaseResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReleaseResponse: _TypeAlias = ReleaseResponse  # noqa: Y015
-
-@_typing.final
-class VerifyTokenRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
-    TOKEN_FIELD_NUMBER: _builtins.int
-    subscription_id: _builtins.str
-    token: _builtins.str
-    def __init__(
-        self,
-        *,
-        subscription_id: _builtins.str = ...,
-        token: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscription_id", b"subscription_id", "token", b"token"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___VerifyTokenRequest: _TypeAlias = VerifyTokenRequest  # noqa: Y015
-
-@_typing.final
-class VerifyTokenResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___VerifyTokenResponse: _TypeAlias = VerifyTokenResponse  # noqa: Y015
 
 @_typing.final
 class ListSigningKeysRequest(_message.Message):

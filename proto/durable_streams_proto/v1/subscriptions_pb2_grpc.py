@@ -79,11 +79,6 @@ class SubscriptionsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.ReleaseRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.ReleaseResponse.FromString,
                 _registered_method=True)
-        self.VerifyToken = channel.unary_unary(
-                '/durable_streams.v1.Subscriptions/VerifyToken',
-                request_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.VerifyTokenRequest.SerializeToString,
-                response_deserializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.VerifyTokenResponse.FromString,
-                _registered_method=True)
         self.ListSigningKeys = channel.unary_unary(
                 '/durable_streams.v1.Subscriptions/ListSigningKeys',
                 request_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.ListSigningKeysRequest.SerializeToString,
@@ -160,14 +155,6 @@ class SubscriptionsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def VerifyToken(self, request, context):
-        """Checks that a worker token is for the current lease of a subscription, and charges one request to the credential
-        behind the lease. Gateways use it to authenticate a worker before they read its HTTP body.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def ListSigningKeys(self, request, context):
         """Lists the public keys that verify webhook signatures (PROTOCOL 6.5).
         """
@@ -222,11 +209,6 @@ def add_SubscriptionsServicer_to_server(servicer, server):
                     servicer.Release,
                     request_deserializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.ReleaseRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.ReleaseResponse.SerializeToString,
-            ),
-            'VerifyToken': grpc.unary_unary_rpc_method_handler(
-                    servicer.VerifyToken,
-                    request_deserializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.VerifyTokenRequest.FromString,
-                    response_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.VerifyTokenResponse.SerializeToString,
             ),
             'ListSigningKeys': grpc.unary_unary_rpc_method_handler(
                     servicer.ListSigningKeys,
@@ -477,33 +459,6 @@ class Subscriptions(object):
             '/durable_streams.v1.Subscriptions/Release',
             durable__streams__proto_dot_v1_dot_subscriptions__pb2.ReleaseRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_subscriptions__pb2.ReleaseResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def VerifyToken(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/durable_streams.v1.Subscriptions/VerifyToken',
-            durable__streams__proto_dot_v1_dot_subscriptions__pb2.VerifyTokenRequest.SerializeToString,
-            durable__streams__proto_dot_v1_dot_subscriptions__pb2.VerifyTokenResponse.FromString,
             options,
             channel_credentials,
             insecure,

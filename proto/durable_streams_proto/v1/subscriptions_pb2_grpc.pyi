@@ -65,10 +65,6 @@ class SubscriptionsStub:
     """Acknowledges offsets, and renews or ends the lease (PROTOCOL 7.1, 7.2)."""
     Release: _grpc.UnaryUnaryMultiCallable[_subscriptions_pb2.ReleaseRequest, _subscriptions_pb2.ReleaseResponse]
     """Ends the lease without acknowledging anything, so that another worker is woken."""
-    VerifyToken: _grpc.UnaryUnaryMultiCallable[_subscriptions_pb2.VerifyTokenRequest, _subscriptions_pb2.VerifyTokenResponse]
-    """Checks that a worker token is for the current lease of a subscription, and charges one request to the credential
-    behind the lease. Gateways use it to authenticate a worker before they read its HTTP body.
-    """
     ListSigningKeys: _grpc.UnaryUnaryMultiCallable[_subscriptions_pb2.ListSigningKeysRequest, _subscriptions_pb2.ListSigningKeysResponse]
     """Lists the public keys that verify webhook signatures (PROTOCOL 6.5)."""
 
@@ -98,10 +94,6 @@ class SubscriptionsAsyncStub(SubscriptionsStub):
     """Acknowledges offsets, and renews or ends the lease (PROTOCOL 7.1, 7.2)."""
     Release: _aio.UnaryUnaryMultiCallable[_subscriptions_pb2.ReleaseRequest, _subscriptions_pb2.ReleaseResponse]  # type: ignore[assignment]
     """Ends the lease without acknowledging anything, so that another worker is woken."""
-    VerifyToken: _aio.UnaryUnaryMultiCallable[_subscriptions_pb2.VerifyTokenRequest, _subscriptions_pb2.VerifyTokenResponse]  # type: ignore[assignment]
-    """Checks that a worker token is for the current lease of a subscription, and charges one request to the credential
-    behind the lease. Gateways use it to authenticate a worker before they read its HTTP body.
-    """
     ListSigningKeys: _aio.UnaryUnaryMultiCallable[_subscriptions_pb2.ListSigningKeysRequest, _subscriptions_pb2.ListSigningKeysResponse]  # type: ignore[assignment]
     """Lists the public keys that verify webhook signatures (PROTOCOL 6.5)."""
 
@@ -182,16 +174,6 @@ class SubscriptionsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_subscriptions_pb2.ReleaseResponse, _abc.Awaitable[_subscriptions_pb2.ReleaseResponse]]:
         """Ends the lease without acknowledging anything, so that another worker is woken."""
-
-    @_abc_1.abstractmethod
-    def VerifyToken(
-        self,
-        request: _subscriptions_pb2.VerifyTokenRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_subscriptions_pb2.VerifyTokenResponse, _abc.Awaitable[_subscriptions_pb2.VerifyTokenResponse]]:
-        """Checks that a worker token is for the current lease of a subscription, and charges one request to the credential
-        behind the lease. Gateways use it to authenticate a worker before they read its HTTP body.
-        """
 
     @_abc_1.abstractmethod
     def ListSigningKeys(

@@ -127,6 +127,28 @@ def test_single_process_serves_streams(node: Server, tmp_path: Path) -> None:
         assert httpx.get(f"{ready.ops[0]}/readyz").text == "ok\n"
 
 
+def listening_ports(pid: int) -> set[int]:
+    """Return the TCP ports on which a process listens."""
+    sockets = set()
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            sockets.add(str(descriptor.readlink()))
+    rows = [line.split() for table in Path(f"/proc/{pid}/net").glob("tcp*") for line in table.read_text().splitlines()]
+    listeners = [row for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in sockets]  # 0A is TCP_LISTEN.
+    return {int(row[1].rpartition(":")[2], 16) for row in listeners}
+
+
+def test_node_listens_on_four_ports_with_or_without_a_gateway(tmp_path: Path) -> None:
+    with running_server() as node:
+        assert node.process is not None
+        ports = {node.ports[name] for name in ("http", "grpc", "peer", "ops")}
+        assert listening_ports(node.process.pid) == ports
+        with running(make_gateway(node, tmp_path)) as gateway:
+            assert httpx.put(gateway.stream("s"), headers=TEXT, content="one").status_code == 201
+            assert httpx.get(f"{gateway.url}/v1/admin/status").status_code == 200
+            assert listening_ports(node.process.pid) == ports
+
+
 def test_reads_settings_from_file_and_environment(node: Server, tmp_path: Path) -> None:
     target = f"{LOOPBACK}:{node.ports['grpc']}"
     (tmp_path / "gateway.toml").write_text(

@@ -257,7 +257,7 @@ def make_stub(world: World) -> FakeStub:
 
 
 def make_transport(node: FakeStub) -> GrpcTransport:
-    transport = GrpcTransport(["node:1"], retry_on_overload=False)
+    transport = GrpcTransport(["node:1"])
 
     def stub(*_: Any) -> Any:
         if transport._closed.is_set():

@@ -1,4 +1,4 @@
-"""Round-trip tests: outcomes, pages and errors reach a gateway without losing information."""
+"""Round-trip tests: outcomes, pages and errors reach a gateway or the SDK without losing information."""
 
 from collections.abc import Mapping
 from typing import Any, get_args
@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.errors import BadRequestError, DurableStreamError
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_cluster.api.interface import (
@@ -26,7 +26,6 @@ from durable_streams_cluster.api.validation import INVALID_JSON, TOO_LARGE, BadR
 from durable_streams_cluster.common import errors
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S
-from durable_streams_cluster.gateway.errors import to_exception
 from durable_streams_cluster.grpc_api import codec as streams_wire
 from durable_streams_cluster.grpc_api import errors as grpc_status
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
@@ -135,25 +134,29 @@ def to_sdk_error(error: pb.Error) -> DurableStreamError:
 
 @given(st.one_of([*CLUSTER_ERRORS.values()]))
 def test_cluster_error_round_trips(error: ClusterError) -> None:
-    for result in (to_exception(to_sdk_error(grpc_status.encode_cluster_error(error))), over_link(error)):
-        assert isinstance(result, ClusterError)
-        assert (result.maybe_applied, str(result)) == (error.maybe_applied, str(error))
-        assert isinstance(result, errors.OverQuota) == isinstance(error, errors.OverQuota)
-        assert responses.from_error(result) == responses.from_error(error)
+    result = over_link(error)
+    assert isinstance(result, ClusterError)
+    assert (result.maybe_applied, str(result)) == (error.maybe_applied, str(error))
+    assert isinstance(result, errors.OverQuota) == isinstance(error, errors.OverQuota)
+    assert responses.from_error(result) == responses.from_error(error)
+    in_sdk = to_sdk_error(grpc_status.encode_cluster_error(error))
+    assert (in_sdk.maybe_applied, str(in_sdk)) == (error.maybe_applied, str(error))
+    assert getattr(in_sdk, "is_over_quota", False) == isinstance(error, errors.OverQuota)
 
 
 @given(BAD_REQUESTS)
 def test_bad_request_round_trips(error: BadRequest) -> None:
-    for result in (to_exception(to_sdk_error(grpc_status.encode_bad_request(error))), over_link(error)):
-        assert isinstance(result, BadRequest)
-        assert (result.field, result.rule, result.code) == (error.field, error.rule, error.code)
+    result, in_sdk = over_link(error), to_sdk_error(grpc_status.encode_bad_request(error))
+    assert isinstance(result, BadRequest)
+    assert (result.field, result.rule, result.code) == (error.field, error.rule, error.code)
+    assert isinstance(in_sdk, BadRequestError)
+    assert (in_sdk.field, str(in_sdk), in_sdk.code) == (error.field, f"{error.field} {error.rule}", error.code)
 
 
 @pytest.mark.parametrize("code", grpc.StatusCode)
-def test_plain_grpc_status_becomes_cluster_error(code: grpc.StatusCode) -> None:
+def test_plain_grpc_status_becomes_sdk_error(code: grpc.StatusCode) -> None:
     """A status from a proxy or from gRPC itself becomes an error that does not claim a possible write."""
-    converted = to_exception(decode_status("n:1", AioRpcError(code, Metadata(), Metadata(), "status details")))
-    assert isinstance(converted, ClusterError)
+    converted = decode_status("n:1", AioRpcError(code, Metadata(), Metadata(), "status details"))
     assert "status details" in str(converted)
     assert not converted.maybe_applied
 
@@ -163,9 +166,7 @@ def test_plain_grpc_status_becomes_cluster_error(code: grpc.StatusCode) -> None:
 def test_unknown_error_code_is_classified_by_its_flags(retryable: bool, maybe_applied: bool) -> None:
     error = pb.Error(message="news", retryable=retryable, maybe_applied=maybe_applied and not retryable)
     error.code = 99  # type: ignore[assignment]
-    result = to_exception(codec.decode_error(error))
-    assert isinstance(result, ClusterError)
-    assert result.maybe_applied is error.maybe_applied
+    assert codec.decode_error(error).maybe_applied is error.maybe_applied
 
 
 PAGES = st.builds(

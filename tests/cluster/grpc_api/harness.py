@@ -1,6 +1,6 @@
 """Test harness that serves ``Streams`` over a real gRPC channel, on a node with a simulated clock."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
@@ -15,6 +15,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, GrpcLimits, Limits
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.grpc_api.control_link import ControlService
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.grpc_api.server import GrpcServer
@@ -25,7 +26,6 @@ from durable_streams_cluster.routing.link_status import member_status
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.otel import SpanFactory
-from durable_streams_cluster.transport.broadcast import Broadcaster
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 from tests.support.virtual_time_node import World, start_node
@@ -35,7 +35,12 @@ START = "0000000000000000_0000000000000000"
 LIMITS = replace(Limits(), max_append_bytes=300 * KIB, max_inflight_bytes=600 * KIB)
 
 
-def join(backend: WriteOnce[StreamsBackend], world: World, client_address: str) -> LinkServer:
+def join(
+    backend: WriteOnce[StreamsBackend],
+    world: World,
+    client_address: str,
+    control_services: Sequence[ControlService] = (),
+) -> LinkServer:
     """Resolve ``backend``, as a node does when it has joined a cluster. Return the server of gateways' links."""
     stored_identity = StoredIdentity(world.driver.identity.node, 1, "c-1")
     peer_addresses = {stored_identity.node: "stale", NodeId("n9"): "not of this cluster"}
@@ -51,7 +56,9 @@ def join(backend: WriteOnce[StreamsBackend], world: World, client_address: str) 
         world.app.budget,
         world.metrics,
     )
-    backend.set(StreamsBackend(streams=world.streams, topology=topology, links=links))
+    backend.set(
+        StreamsBackend(streams=world.streams, topology=topology, links=links, control_services=control_services)
+    )
     return links
 
 
@@ -60,7 +67,6 @@ def handlers_for(
 ) -> StreamsHandlers:
     return StreamsHandlers(
         backend=backend,
-        broadcaster=Broadcaster(None),
         budget=world.app.budget,
         limits=world.limits,
         metrics=world.metrics,
@@ -71,7 +77,6 @@ def handlers_for(
 def unjoined_handlers() -> StreamsHandlers:
     return StreamsHandlers(
         backend=WriteOnce(),
-        broadcaster=Broadcaster(None),
         budget=ResponseBudget(Limits()),
         limits=Limits(),
         metrics=Metrics(),
@@ -134,6 +139,7 @@ async def grpc_node(
     span_factory: SpanFactory | None = None,
     joined: bool = True,
     grpc_limits: GrpcLimits | None = None,
+    control_services: Sequence[ControlService] = (),
     **overrides: Any,
 ) -> AsyncIterator[GrpcNode]:
     """Start a node with a gRPC listener. The stub uses plaintext, so it is unusable if ``certificates`` is set."""
@@ -152,7 +158,7 @@ async def grpc_node(
     try:
         target = f"127.0.0.1:{listener.port}"
         if joined:
-            join(backend, world, target)
+            join(backend, world, target, control_services)
         async with grpc.aio.insecure_channel(target) as channel:
             yield GrpcNode(world, handlers, StreamsStub(channel), target)
     finally:

@@ -1,5 +1,6 @@
 """The ``Link`` RPC between a gateway and a node, over real gRPC."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -12,14 +13,19 @@ from durable_streams_client import tokens
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.types import Token
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Tail
+from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth import revocation
 from durable_streams_cluster.auth.policy import parse
+from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.gateway.control import ControlClient
 from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
 from durable_streams_cluster.gateway.topology import TopologyWatcher
+from durable_streams_cluster.grpc_api.control_link import ControlHandlers
 from durable_streams_cluster.routing import link_writes
 from durable_streams_cluster.routing.client_link import ClientLink
+from durable_streams_cluster.routing.messages import ANY_SHARD, Call, encode
 from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_cluster.streams.commands import (
     AppendQuota,
@@ -36,7 +42,7 @@ from durable_streams_cluster.streams.commands import (
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_cluster.telemetry.metrics import Metrics
-from tests.cluster.auth.factories import SIGNING_KEY
+from tests.cluster.auth.factories import POLICY, SIGNING_KEY
 from tests.cluster.gateway.harness import running_gateway
 from tests.cluster.grpc_api.harness import LIMITS, GrpcNode, grpc_node
 from tests.cluster.grpc_api.test_auth import make_authenticator
@@ -47,9 +53,9 @@ GATEWAY_SCOPES = ["all:*", "all:__ds/"]
 
 
 @asynccontextmanager
-async def dialer_for(node: GrpcNode, token: Token | None = None, cluster: str = "c-1") -> AsyncIterator[GrpcLinkDialer]:
-    transport = GrpcTransport([node.target], token)
-    topology = TopologyWatcher([node.target], transport.watch_topology)
+async def dialer_for(target: str, token: Token | None = None, cluster: str = "c-1") -> AsyncIterator[GrpcLinkDialer]:
+    transport = GrpcTransport([target], token)
+    topology = TopologyWatcher([target], transport.watch_topology)
     topology.deployment = cluster
     dialer = GrpcLinkDialer(transport, topology)
     try:
@@ -60,8 +66,18 @@ async def dialer_for(node: GrpcNode, token: Token | None = None, cluster: str = 
 
 
 @asynccontextmanager
+async def control_client_for(target: str, token: Token | None, cluster: str = "c-1") -> AsyncIterator[ControlClient]:
+    async with dialer_for(target, token, cluster) as dialer:
+        client = ControlClient(lambda: [target], partial(dialer, ANY_SHARD), Limits(), Metrics())
+        try:
+            yield client
+        finally:
+            await client.aclose()
+
+
+@asynccontextmanager
 async def client_for(node: GrpcNode, token: Token | None = None) -> AsyncIterator[ShardClient]:
-    async with dialer_for(node, token) as dialer:
+    async with dialer_for(node.target, token) as dialer:
         client = ShardClient(0, lambda: [node.target], partial(dialer, 0), Limits(), Metrics())
         try:
             await client.submit(create("s"))
@@ -88,19 +104,19 @@ async def test_carries_small_and_large_messages_and_counts_appends() -> None:
 )
 async def test_requires_the_scopes_of_a_gateway(scopes: list[str] | None, expected: str) -> None:
     token = tokens.mint(SIGNING_KEY, allow=scopes) if scopes else None
-    async with grpc_node(authenticator=make_authenticator()) as node, dialer_for(node, token) as dial:
+    async with grpc_node(authenticator=make_authenticator()) as node, dialer_for(node.target, token) as dial:
         with pytest.raises(ConnectionError, match=f"rejected this gateway's token.*{expected}"):
             await dial(0, node.target)
 
 
 async def test_refuses_a_node_of_another_deployment() -> None:
-    async with grpc_node() as node, dialer_for(node, cluster="c-2") as dial:
+    async with grpc_node() as node, dialer_for(node.target, cluster="c-2") as dial:
         with pytest.raises(ConnectionError, match="belongs to deployment c-1, not to c-2"):
             await dial(0, node.target)
 
 
 async def test_refuses_a_shard_that_does_not_exist() -> None:
-    async with grpc_node() as node, dialer_for(node) as dial:
+    async with grpc_node() as node, dialer_for(node.target) as dial:
         with pytest.raises(ConnectionError, match="ds-shard"):
             await dial(1, node.target)
 
@@ -131,19 +147,50 @@ class IgnoringObserver:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shard", [0, ANY_SHARD])
 @pytest.mark.parametrize("cause", ["expiry", "revocation"])
-async def test_ends_a_link_whose_client_ignores_the_end_of_its_token(cause: str) -> None:
+async def test_ends_a_link_whose_client_ignores_the_end_of_its_token(cause: str, shard: int) -> None:
     authenticator = make_authenticator()
     token = tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES, ttl_s=0.5 if cause == "expiry" else 600)
-    async with grpc_node(authenticator=authenticator) as node, dialer_for(node, token) as dial:
-        link = ClientLink(await dial(0, node.target), node.target, 0, "shard 0", IgnoringObserver())
+    async with grpc_node(authenticator=authenticator) as node, dialer_for(node.target, token) as dial:
+        link = ClientLink(await dial(shard, node.target), node.target, shard, "shard 0", IgnoringObserver())
         await link.start()
         if cause == "revocation":
-            # Writes that never finish would delay the graceful end in the same way.
-            with patch.object(revocation, "GRACE_PERIOD_S", 0.1), patch.object(link_writes, "DRAIN_TIMEOUT_S", 600):
+            # Writes and calls that never finish would delay the graceful end in the same way.
+            with (
+                patch.object(revocation, "GRACE_PERIOD_S", 0.1),
+                patch.object(link_writes, "DRAIN_TIMEOUT_S", 600),
+                patch.object(ControlHandlers, "stop"),
+            ):
                 authenticator.set_policy(parse(f'[signing]\nkeys = ["{32 * "z"}"]'))
         await wait_until(lambda: link.close_reason is not None)
         assert ("rejected this gateway's token" in str(link.close_reason)) == (cause == "revocation")
+
+
+@pytest.mark.slow
+async def test_control_link_finishes_its_calls_and_admits_no_more_after_a_policy_change() -> None:
+    method, started, may_finish = Method("test.wait", bool, bool), asyncio.Event(), asyncio.Event()
+
+    async def wait(_: bool) -> bool:
+        started.set()
+        return await may_finish.wait()
+
+    authenticator, token = make_authenticator(), tokens.mint(SIGNING_KEY, allow=GATEWAY_SCOPES)
+    async with (
+        grpc_node(authenticator=authenticator, control_services=[lambda calls, _: calls.serve(method, wait)]) as node,
+        dialer_for(node.target, token) as dial,
+    ):
+        link = ClientLink(await dial(ANY_SHARD, node.target), node.target, ANY_SHARD, "node", IgnoringObserver())
+        await link.start()
+        call = partial(link.request, lambda new: Call(new, method.name, encode(True), False))
+        first = asyncio.ensure_future(call())
+        await started.wait()
+        authenticator.set_policy(parse(POLICY))
+        with pytest.raises(ShuttingDown):
+            await call()
+        may_finish.set()
+        assert await first == encode(True)
+        await wait_until(lambda: link.close_reason is not None)
 
 
 INVALID_COMMANDS: list[WriteCommand] = [

@@ -217,7 +217,7 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
         gateway = Gateway(
             config=GatewayConfig.load({**flags, "target": target}, environ, None),
             security=security,
-            transport=GrpcTransport([target], GATEWAY_TOKEN, retry_on_overload=False),
+            transport=GrpcTransport([target], GATEWAY_TOKEN),
             clock=clock,
             metrics=Metrics(),
         )

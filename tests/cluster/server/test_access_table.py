@@ -1,20 +1,39 @@
 """Every HTTP route and RPC against every access check, on a node and through a standalone gateway.
 
 To cover a new route or RPC, add a row to ``HTTP`` or ``RPCS``. The first word of a row's key names the route or RPC.
+To let gateways call a new method on their control link, add it to ``GATEWAY_METHODS``.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
+from durable_streams_client import tokens
+from durable_streams_cluster.api.shards import Method
+from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.errors import Forbidden
+from durable_streams_cluster.config.node import Addresses, Config
+from durable_streams_cluster.grpc_api import control_admin
+from durable_streams_cluster.routing.client_link import ClientLink
+from durable_streams_cluster.routing.messages import ANY_SHARD, Call, Head, encode
+from durable_streams_cluster.server.node import open_node
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest
+from durable_streams_proto.v1.streams_pb2 import TopologyRequest
+from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
+from tests.cluster.auth.factories import SIGNING_KEY
+from tests.cluster.grpc_api.test_link import GATEWAY_SCOPES, IgnoringObserver, dialer_for
 from tests.cluster.server.access_harness import (
     ALL_SCOPES,
     BINARY,
@@ -25,6 +44,8 @@ from tests.cluster.server.access_harness import (
     auth_file,
     running_deployment,
 )
+from tests.cluster.server.test_gateway_backup import LISTENERS, security_of
+from tests.support.server_process import LOOPBACK, free_ports
 
 pytestmark = pytest.mark.slow
 
@@ -290,7 +311,6 @@ RPCS: Mapping[str, Row] = {
     ),
     "Streams.List": Row(lambda t: t.rpc("Streams.List", prefix=f"{t.name}/"), "list"),
     "Streams.WatchTopology": Row(rpc("Streams.WatchTopology"), ""),
-    "Streams.Broadcast": Row(rpc("Streams.Broadcast"), "", allowed="PERMISSION_DENIED"),
     "Streams.Link": Row(rpc("Streams.Link"), "", allowed="PERMISSION_DENIED"),
     "Admin.Status": Row(rpc("Admin.Status"), "admin"),
     "Admin.Usage": Row(rpc("Admin.Usage"), "admin"),
@@ -315,9 +335,6 @@ RPCS: Mapping[str, Row] = {
     "Subscriptions.Claim": Row(on_subscription("Claim", lambda _: {"worker": "w"}), SUBSCRIBE, setup=pending),
     "Subscriptions.Ack": Row(on_lease("Ack"), SUBSCRIBE, setup=claimed),
     "Subscriptions.Release": Row(on_lease("Release"), SUBSCRIBE, setup=claimed),
-    "Subscriptions.VerifyToken": Row(
-        on_subscription("VerifyToken", lambda t: {"token": t.lease["token"]}), SUBSCRIBE, setup=claimed
-    ),
     "Subscriptions.ListSigningKeys": Row(rpc("Subscriptions.ListSigningKeys"), ""),
 }
 PUBLIC_SERVICES = {
@@ -413,3 +430,79 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
         table |= {name: RPCS[name] for name in ("Admin.Status", "Admin.Hold", "Admin.ReleaseHold", "Admin.Checkpoint")}
         violations = await find_violations(deployment, server, table)
     assert not violations, "\n".join(violations)
+
+
+# --- The calls on a gateway's links.
+
+ADMIN_METHODS = {"admin.status", "admin.transfer_leadership", "admin.hold", "admin.release_hold"}
+SUBSCRIPTION_OPERATIONS = "create get list delete link unlink claim ack verify-token signing-keys"
+GATEWAY_METHODS = {
+    *ADMIN_METHODS,
+    "broadcast.publish",
+    "broadcast.listen",
+    *(f"subscriptions.{operation}" for operation in SUBSCRIPTION_OPERATIONS.split()),
+}
+UNDECODABLE = b"\xc1"
+
+
+@asynccontextmanager
+async def gateway_link(directory: Path, shard: int, scopes: list[str]) -> AsyncIterator[ClientLink]:
+    """Yield a gateway's link to the node of shard 0 of two, which serves every call between shards."""
+    path, peer = directory / "auth.toml", f"{LOOPBACK}:{free_ports(1)[0]}"
+    path.write_text(f'[signing]\nkeys = ["{SIGNING_KEY}"]')
+    flags = {**LISTENERS, "peer": peer, "data-dir": str(directory / "data"), "auth-file": str(path)}
+    flags |= {"shards": "2", "shard": "0", "directory": peer}
+    node, ready = await open_node(Config.load(flags, {}, None), security_of(path), Metrics()), list[Addresses]()
+    try:
+        await node.start(ready.append)
+        target, token = str(ready[0].grpc), tokens.mint(SIGNING_KEY, allow=scopes)
+        async with grpc.aio.insecure_channel(target) as channel:
+            reports = StreamsStub(channel).WatchTopology(
+                TopologyRequest(), metadata=[("authorization", f"Bearer {token}")]
+            )
+            deployment = await anext(report.deployment async for report in reports if report.deployment)
+        async with dialer_for(target, token, deployment) as dial:
+            link = ClientLink(await dial(shard, target), target, shard, "the node", IgnoringObserver())
+            await link.start()
+            yield link
+            link.close("the test has ended")
+    finally:
+        await node.stop()
+
+
+async def call(link: ClientLink, method: str, body: bytes, *, is_streaming: bool = False) -> object:
+    return await link.request(lambda new: Call(new, method, body, is_streaming))
+
+
+@pytest.mark.parametrize(("shard", "expected"), [(ANY_SHARD, GATEWAY_METHODS), (0, set())])
+async def test_gateway_may_call_only_the_listed_methods(shard: int, expected: set[str], tmp_path: Path) -> None:
+    modules = [module for name, module in sys.modules.items() if name.startswith("durable_streams_cluster.")]
+    declared = {each.name for module in modules for each in vars(module).values() if type(each) is Method}
+    assert declared > {*GATEWAY_METHODS, "forks.pin", "recovery.restore_pins", "directory.register", "backup.hold"}
+    reached = set()
+    async with gateway_link(tmp_path, shard, [*GATEWAY_SCOPES, "admin"]) as link:
+        for method in declared:
+            for is_streaming in (False, True):
+                with pytest.raises(BadRequest) as raised:
+                    await call(link, method, UNDECODABLE, is_streaming=is_streaming)
+                if raised.value.field != "method":  # The node has accepted the method, and rejected its request.
+                    reached.add(method)
+    assert reached == expected
+
+
+async def test_admin_calls_need_the_admin_scope_of_the_gateway(tmp_path: Path) -> None:
+    async with gateway_link(tmp_path, ANY_SHARD, GATEWAY_SCOPES) as link:
+        for method in ADMIN_METHODS:
+            with pytest.raises(Forbidden, match="scope: admin"):
+                await call(link, method, encode(b""))
+
+
+async def test_control_link_changes_no_members_and_reads_no_streams(tmp_path: Path) -> None:
+    async with gateway_link(tmp_path, ANY_SHARD, [*GATEWAY_SCOPES, "admin"]) as link:
+        removal = MemberChangeRequest(remove="n1", shard=0).SerializeToString()
+        with pytest.raises(BadRequest, match="must be a leadership transfer"):
+            await call(link, control_admin.TRANSFER.name, encode(removal))
+        with pytest.raises(BadRequest, match="not a valid HoldRequest"):
+            await call(link, control_admin.HOLD.name, encode(b"\xff"))
+        with pytest.raises(BadRequest, match="carries only calls"):
+            await link.request(lambda new: Head(new, "s"))

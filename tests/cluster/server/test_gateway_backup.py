@@ -57,7 +57,7 @@ async def running_gateway(
         gateway = Gateway(
             config=GatewayConfig.load({**LISTENERS, "target": target}, {}, None),
             security=security_of(path if is_gateway_secured else None),
-            transport=GrpcTransport([target], GATEWAY_TOKEN, retry_on_overload=False),
+            transport=GrpcTransport([target], GATEWAY_TOKEN),
             clock=SystemClock(),
             metrics=Metrics(),
         )

@@ -27,10 +27,8 @@ _COMPUTED_CODES: Mapping[tuple[str, str], Collection[str]] = {
     # These pass on a code that is found where it originates.
     ("http_api.responses", "error.code"): (),
     ("http_server.connection", "code"): (),
-    ("gateway.errors", "error.code"): (),
     ("features.proxy.routes", "error_code"): (),
     ("features.subscriptions.forwarding", "error.code"): (),
-    ("features.subscriptions.remote", "reason.code"): (),
     ("features.subscriptions.servicer", "code"): (),
     # `blocks` runs this translation.
     ("features.yjs.responses", "code"): (),

@@ -16,7 +16,7 @@ TYPES: Mapping[types.SubscriptionType, "pb.SubscriptionType.ValueType"] = {
     "pull-wake": pb.SUBSCRIPTION_TYPE_PULL_WAKE,
 }
 
-_READS = frozenset({"GetSubscription", "ListSubscriptions", "VerifyToken", "ListSigningKeys"})
+_READS = frozenset({"GetSubscription", "ListSubscriptions", "ListSigningKeys"})
 """The RPCs that change no state."""
 
 Channel = Callable[[str], grpc.aio.Channel]
@@ -44,50 +44,43 @@ class GrpcSubscriptions:
                 streams=spec.streams,
                 webhook_url=spec.webhook,
                 wake_stream=spec.wake_stream,
-                lease_ttl_ms=_int64(spec.lease_ttl_ms),
+                lease_ttl_ms=spec.lease_ttl_ms,
                 description=spec.description,
             ),
-            on_behalf_of=_on_behalf_of(options),
-            base_url=options.base_url,
         )
         response: pb.CreateSubscriptionResponse = await self._call("CreateSubscription", request, options)
         return _decode_info(response.subscription), response.created
 
     async def get(self, name: str, options: CallOptions) -> SubscriptionInfo:
         """Call ``GetSubscription``."""
-        request = pb.GetSubscriptionRequest(subscription_id=name, on_behalf_of=_on_behalf_of(options))
+        request = pb.GetSubscriptionRequest(subscription_id=name)
         response: pb.GetSubscriptionResponse = await self._call("GetSubscription", request, options)
         return _decode_info(response.subscription)
 
     async def list_all(self, options: CallOptions) -> list[SubscriptionInfo]:
         """Call ``ListSubscriptions``."""
-        request = pb.ListSubscriptionsRequest(on_behalf_of=_on_behalf_of(options))
+        request = pb.ListSubscriptionsRequest()
         response: pb.ListSubscriptionsResponse = await self._call("ListSubscriptions", request, options)
         return [_decode_info(info) for info in response.subscriptions]
 
     async def delete(self, name: str, options: CallOptions) -> None:
         """Call ``DeleteSubscription``."""
-        request = pb.DeleteSubscriptionRequest(subscription_id=name, on_behalf_of=_on_behalf_of(options))
+        request = pb.DeleteSubscriptionRequest(subscription_id=name)
         await self._call("DeleteSubscription", request, options)
 
     async def link(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
         """Call ``LinkStreams``."""
-        request = pb.LinkStreamsRequest(subscription_id=name, paths=paths, on_behalf_of=_on_behalf_of(options))
+        request = pb.LinkStreamsRequest(subscription_id=name, paths=paths)
         await self._call("LinkStreams", request, options)
 
     async def unlink(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
         """Call ``UnlinkStreams``."""
-        request = pb.UnlinkStreamsRequest(subscription_id=name, paths=paths, on_behalf_of=_on_behalf_of(options))
+        request = pb.UnlinkStreamsRequest(subscription_id=name, paths=paths)
         await self._call("UnlinkStreams", request, options)
 
     async def claim(self, name: str, worker: str, options: CallOptions) -> types.LeaseGrant:
         """Call ``Claim``."""
-        request = pb.ClaimRequest(
-            subscription_id=name,
-            worker=worker,
-            idempotency_key=options.idempotency_key,
-            on_behalf_of=_on_behalf_of(options),
-        )
+        request = pb.ClaimRequest(subscription_id=name, worker=worker, idempotency_key=options.idempotency_key)
         response: pb.ClaimResponse = await self._call("Claim", request, options)
         return types.LeaseGrant(
             LeaseRef(name, response.wake_id, response.generation, response.token),
@@ -114,10 +107,6 @@ class GrpcSubscriptions:
         request = pb.ReleaseRequest(lease=_encode_lease(lease), idempotency_key=options.idempotency_key)
         await self._call("Release", request, options)
 
-    async def verify_token(self, name: str, token: str, options: CallOptions) -> None:
-        """Call ``VerifyToken``. Only gateways need this, and HTTP has no equivalent."""
-        await self._call("VerifyToken", pb.VerifyTokenRequest(subscription_id=name, token=token), options)
-
     async def signing_keys(self, options: CallOptions) -> list[types.SigningKey]:
         """Call ``ListSigningKeys``."""
         response: pb.ListSigningKeysResponse = await self._call("ListSigningKeys", pb.ListSigningKeysRequest(), options)
@@ -133,27 +122,11 @@ class GrpcSubscriptions:
         )
 
 
-def _on_behalf_of(options: CallOptions) -> pb.OnBehalfOf | None:
-    principal = options.on_behalf_of
-    if principal is None:
-        return None
-    return pb.OnBehalfOf(scopes=principal.scopes, owner=principal.owner or "", credential=principal.credential)
-
-
-def _int64(number: int) -> int:
-    """Clamp an integer to the range of a protobuf ``int64``.
-
-    A JSON request to a gateway can contain a larger integer. The server rejects the clamped value with the same error
-    as it would the original.
-    """
-    return max(-(2**63), min(number, 2**63 - 1))
-
-
 def _encode_lease(lease: LeaseRef) -> pb.LeaseRef:
     return pb.LeaseRef(
         subscription_id=lease.subscription,
         wake_id=lease.wake_id,
-        generation=_int64(lease.generation),
+        generation=lease.generation,
         token=lease.token,
     )
 

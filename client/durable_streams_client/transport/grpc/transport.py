@@ -1,11 +1,11 @@
 """The gRPC transport: one channel per node, reads from the stream's shard, and writes through ``writer``."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import SystemRandom
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
@@ -40,18 +40,8 @@ from durable_streams_client.types import (
     Token,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
-from durable_streams_proto.v1.admin_pb2 import (
-    CheckpointRequest,
-    CheckpointResponse,
-    HoldRequest,
-    HoldResponse,
-    ReleaseHoldRequest,
-    ReleaseHoldResponse,
-    StatusRequest,
-    StatusResponse,
-)
+from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
-from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
 
 if TYPE_CHECKING:
@@ -90,23 +80,13 @@ CHANNEL_OPTIONS = [
 _READ = f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/Read"
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 
-T = TypeVar("T")
 RANDOM = SystemRandom()
-Broadcasts = list[tuple[str, bytes]]
-"""A batch of broadcast messages, as (topic, payload) pairs."""
 
 
 class GrpcTransport:
     """The gRPC implementation of ``Transport``."""
 
-    def __init__(
-        self,
-        targets: Sequence[str],
-        token: Token | None = None,
-        tls: Tls | None = None,
-        *,
-        retry_on_overload: bool = True,
-    ) -> None:
+    def __init__(self, targets: Sequence[str], token: Token | None = None, tls: Tls | None = None) -> None:
         """Configure the transport. Channels are opened on first use.
 
         Args:
@@ -114,10 +94,7 @@ class GrpcTransport:
                 while a node is down.
             token: A bearer token, or a function that is called before each call to provide one.
             tls: The CA and client certificate, or None for plaintext.
-            retry_on_overload: Whether to retry unary calls under backpressure. If False, they raise ``OverloadedError``
-                immediately. Writes on the ``Write`` RPC are always retried.
         """
-        self._retry_on_overload = retry_on_overload
         self._metadata = create_metadata_provider(token)
         self._seeds = tuple(targets)
         self._tls = tls
@@ -207,38 +184,6 @@ class GrpcTransport:
         """Yield the pages of one read on the ``Follow`` RPC."""
         return self._follower.follow(path, offset, max_bytes, bounds)
 
-    async def broadcast(self, outgoing: AsyncIterator[Broadcasts]) -> AsyncGenerator[Broadcasts, None]:
-        """Exchange ephemeral broadcasts with a node until the call ends. Only gateways use this."""
-        target = self._table.default.choose(_now())
-        call = self._stub(target).Broadcast(metadata=self._metadata())
-
-        async def send_all() -> None:
-            async for messages in outgoing:
-                await call.write(
-                    pb.BroadcastBatch(
-                        messages=[pb.BroadcastMessage(topic=topic, payload=payload) for topic, payload in messages]
-                    )
-                )
-
-        # Write from our own task: gRPC would keep reading an iterator after the call has ended.
-        sender = asyncio.create_task(send_all())
-        # Mark a send failure as retrieved. The read loop reports it.
-        sender.add_done_callback(lambda done: done.cancelled() or done.exception())
-        try:
-            batches = aiter(call)
-            while (batch := await self._receive(target, batches)) is not None:
-                self._table.default.mark_healthy(target)
-                yield [(message.topic, message.payload) for message in batch.messages]
-        except grpc.aio.AioRpcError as error:
-            raise self._handle_rpc_error(self._table.default, target, error) from None
-        finally:
-            sender.cancel()
-            call.cancel()
-
-    def discover_shard(self, shard: int) -> None:
-        """Discover the members of one of several shards, so that any call can fail over to them. For gateways."""
-        self._table.routes_of(shard)
-
     def link(self, target: str, shard: int) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
         """Start a ``Link`` call for a shard on one node. Only gateways use this."""
         return self._stub(target).Link(metadata=(*self._metadata(), ("ds-shard", str(shard))))
@@ -254,45 +199,12 @@ class GrpcTransport:
         finally:
             call.cancel()
 
-    async def cluster_status(self, request: StatusRequest, timeout_s: float) -> StatusResponse:
-        """Call ``Admin.Status``. Only gateways use this."""
-        response: StatusResponse = await self._invoke(
-            lambda target: AdminStub(self._channel(target)).Status, request, timeout_s
-        )
-        return response
-
-    async def change_membership(self, request: MemberChangeRequest, timeout_s: float) -> MemberChangeResponse:
-        """Call ``Admin.ChangeMembership``, and never repeat a call that may have arrived. Only gateways use this."""
-        response: MemberChangeResponse = await self._invoke(
-            lambda target: AdminStub(self._channel(target)).ChangeMembership, request, timeout_s, RequestKind.WRITE
-        )
-        return response
-
-    async def hold(self, request: HoldRequest, timeout_s: float) -> HoldResponse:
-        """Call ``Admin.Hold``. Only gateways use this."""
-        response: HoldResponse = await self._invoke(
-            lambda target: AdminStub(self._channel(target)).Hold, request, timeout_s
-        )
-        return response
-
-    async def release_hold(self, request: ReleaseHoldRequest, timeout_s: float) -> ReleaseHoldResponse:
-        """Call ``Admin.ReleaseHold``. A retry may report the hold as expired, which is safe. Only gateways use this."""
-        response: ReleaseHoldResponse = await self._invoke(
-            lambda target: AdminStub(self._channel(target)).ReleaseHold, request, timeout_s
-        )
-        return response
-
     def checkpoint(
         self, target: str, authorization: str | None
     ) -> "grpc.aio.StreamStreamCall[CheckpointRequest, CheckpointResponse]":
         """Start an ``Admin.Checkpoint`` call on one node, with another client's credentials. Only gateways use this."""
         metadata = () if authorization is None else (("authorization", authorization),)
         return AdminStub(self._channel(target)).Checkpoint(metadata=metadata)
-
-    async def _receive(self, target: str, messages: AsyncIterator[T]) -> T | None:
-        """Return the next message of a streaming call, or None at its end."""
-        async with self._table.default.interrupt_if_stale(target):
-            return await anext(messages, None)
 
     async def _invoke(
         self,
@@ -308,7 +220,7 @@ class GrpcTransport:
         ``method`` returns the stub's method for a target. A call with a ``path`` prefers the nodes of its shard.
         """
         deadline_s = _now() + timeout_s
-        retries = RetryState(kind, deadline_s, RANDOM.random, retry_on_overload=self._retry_on_overload)
+        retries = RetryState(kind, deadline_s, RANDOM.random)
         while True:
             started_s = _now()
             routes = self._table.default if path is None else self._table.routes_for(path)

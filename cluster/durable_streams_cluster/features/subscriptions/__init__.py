@@ -9,7 +9,7 @@ Each subscription is stored as a log of changes in a reserved stream.
 - ``pacer``: the bound on the work of all of these, and its fair division among owners.
 - ``dispatcher``, ``limiter``, ``webhooks``, ``signing``: the leader's delivery of wakes.
 - ``authorization``: the scopes that callers need, and suspension after revocation.
-- ``interface``: the typed API. ``handlers`` implements it for one shard, ``forwarding`` for all shards, and ``remote``
+- ``interface``: the typed API. ``handlers`` implements it for one shard, and ``forwarding`` for all shards and
   on a gateway.
 - ``routes`` and ``schemas`` expose that API over HTTP, and ``servicer`` over gRPC. ``openapi`` describes the former.
 - ``wiring``: the feature's entry point.

@@ -11,7 +11,6 @@ from itertools import chain
 
 import msgspec
 
-from durable_streams_client.types import OnBehalfOf
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
@@ -20,6 +19,7 @@ from durable_streams_cluster.common.errors import Unauthenticated, Unavailable
 from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.index import IndexedSubscription
+from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.model import CanonicalSpec
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.patterns import GLOBSTAR, Pattern
@@ -54,7 +54,7 @@ class Subscriber:
             self.scopes = _parse_scopes(principal.scopes)
             self.credential = _decode_credential(principal.credential) if principal.credential else ANONYMOUS_CREDENTIAL
         except ValueError:
-            raise validation.invalid("on_behalf_of", "has an invalid scope or credential") from None
+            raise validation.invalid("principal", "has an invalid scope or credential") from None
         if not self.scopes.may_subscribe:
             raise forbidden("the token lacks the required scope: subscribe:PATH")
 

@@ -1,8 +1,9 @@
-"""The subscription API of a sharded cluster, which forwards each request to the shard of the subscription's log.
+"""The subscription APIs that forward requests: from a gateway to any node, and from there to the subscription's shard.
 
 Requests carry the caller's principal. The shard that executes a request validates and authorizes it.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -14,17 +15,18 @@ import msgspec
 from durable_streams_client.types import (
     LeaseGrant,
     LeaseRef,
-    OnBehalfOf,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
     SubscriptionSpec,
 )
-from durable_streams_cluster.api.shards import Method, ShardCalls
+from durable_streams_cluster.api.shards import CallServer, ControlCalls, Method, ShardCalls
+from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.features.subscriptions import validation
+from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX
-from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
+from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf, SubscriptionApi
 from durable_streams_cluster.features.subscriptions.shard_calls import gather_or_cancel, query
 
 FORWARD_TIMEOUT_S = 60.0
@@ -32,6 +34,7 @@ FORWARD_TIMEOUT_S = 60.0
 
 A = TypeVar("A")
 T = TypeVar("T")
+_Operation = Callable[..., Awaitable[Any]]
 
 
 class _Rejection(msgspec.Struct, frozen=True):
@@ -68,24 +71,11 @@ UNLINK = Method("subscriptions.unlink", tuple[str, list[str], OnBehalfOf], _Repl
 CLAIM = Method("subscriptions.claim", tuple[str, str, OnBehalfOf, str], _Reply[LeaseGrant])
 ACK = Method("subscriptions.ack", tuple[LeaseRef, list[StreamAck], str, bool], _Reply[bool])
 VERIFY_TOKEN = Method("subscriptions.verify-token", tuple[str, str], _Reply[None])
+SIGNING_KEYS = Method("subscriptions.signing-keys", tuple[()], _Reply[list[SigningKey]])
 
 
-class ShardedSubscriptions:
-    """Implementation of ``SubscriptionApi`` over all shards. It also serves the requests that others forward here."""
-
-    def __init__(self, local: SubscriptionApi, shards: ShardCalls, max_path_bytes: int) -> None:
-        self._local = local
-        self._shards = shards
-        self._max_path_bytes = max_path_bytes
-        shards.serve(CREATE, partial(_execute, local.create))
-        shards.serve(GET, partial(_execute, local.get))
-        shards.serve(LIST, partial(_execute, local.list_all))
-        shards.serve(DELETE, partial(_execute, local.delete))
-        shards.serve(LINK, partial(_execute, local.link))
-        shards.serve(UNLINK, partial(_execute, local.unlink))
-        shards.serve(CLAIM, partial(_execute, local.claim))
-        shards.serve(ACK, partial(_execute, self._ack_locally))
-        shards.serve(VERIFY_TOKEN, partial(_execute, local.verify_token))
+class _Forwarder(ABC):
+    """The operations of ``SubscriptionApi`` that concern one subscription, as calls."""
 
     async def create(
         self, name: str, spec: SubscriptionSpec, principal: OnBehalfOf, base_url: str
@@ -96,13 +86,7 @@ class ShardedSubscriptions:
 
     async def get(self, name: str, principal: OnBehalfOf) -> SubscriptionInfo:
         """Forward the read."""
-        return await self._read(self._shard_of(name), GET, (name, principal))
-
-    async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
-        """Merge the listings of all shards. Raises ``Unavailable`` unless every shard responds."""
-        shards = range(self._shards.slots.shard_count)
-        listings = await gather_or_cancel(self._read(shard, LIST, (principal,)) for shard in shards)
-        return sorted(chain.from_iterable(listings), key=lambda info: info.id)
+        return await self._read(name, GET, (name, principal))
 
     async def delete(self, name: str, principal: OnBehalfOf) -> None:
         """Forward the deletion."""
@@ -118,12 +102,12 @@ class ShardedSubscriptions:
 
     async def claim(self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str) -> LeaseGrant:
         """Forward the claim."""
-        return await self._write(name, CLAIM, (name, worker, principal, idempotency_key))
+        return await self._write(name, CLAIM, (name, worker, principal, idempotency_key), idempotency_key)
 
     async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool) -> bool:
         """Forward the acknowledgements."""
         lease = replace(lease, generation=_clamp_to_int64(lease.generation))
-        return await self._write(lease.subscription, ACK, (lease, list(acks), idempotency_key, done))
+        return await self._write(lease.subscription, ACK, (lease, list(acks), idempotency_key, done), idempotency_key)
 
     async def release(self, lease: LeaseRef, idempotency_key: str) -> None:
         """Forward the release."""
@@ -131,14 +115,36 @@ class ShardedSubscriptions:
 
     async def verify_token(self, name: str, token: str) -> None:
         """Forward the check."""
-        await self._read(self._shard_of(name), VERIFY_TOKEN, (name, token))
+        await self._read(name, VERIFY_TOKEN, (name, token))
+
+    @abstractmethod
+    async def _read(self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
+        """Call a method that changes nothing."""
+
+    @abstractmethod
+    async def _write(self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
+        """Call a method that changes the subscription."""
+
+
+class ShardedSubscriptions(_Forwarder):
+    """Implementation of ``SubscriptionApi`` over all shards. It also serves the requests that others forward here."""
+
+    def __init__(self, local: SubscriptionApi, shards: ShardCalls, max_path_bytes: int) -> None:
+        self._local = local
+        self._shards = shards
+        self._max_path_bytes = max_path_bytes
+        for method, operation in _operations(local).items():
+            shards.serve(method, partial(_execute, operation))
+
+    async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
+        """Merge the listings of all shards. Raises ``Unavailable`` unless every shard responds."""
+        shards = range(self._shards.slots.shard_count)
+        listings = await gather_or_cancel(self._query(shard, LIST, (principal,)) for shard in shards)
+        return sorted(chain.from_iterable(listings), key=lambda info: info.id)
 
     async def signing_keys(self) -> list[SigningKey]:
         """Return the published keys, which all shards share."""
         return await self._local.signing_keys()
-
-    async def _ack_locally(self, lease: LeaseRef, acks: list[StreamAck], idempotency_key: str, done: bool) -> bool:
-        return await self._local.ack(lease, acks, idempotency_key, done=done)
 
     def _shard_of(self, name: str) -> int:
         try:
@@ -147,11 +153,71 @@ class ShardedSubscriptions:
             return self._shards.shard  # It rejects the request as a single shard would.
         return self._shards.slots.shard_of(LOG_PREFIX + name)
 
-    async def _read(self, shard: int, method: Method[A, _Reply[T]], arguments: A) -> T:
+    async def _query(self, shard: int, method: Method[A, _Reply[T]], arguments: A) -> T:
         return (await query(self._shards, shard, method, arguments, FORWARD_TIMEOUT_S)).unwrap()
 
-    async def _write(self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
+    async def _read(self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
+        return await self._query(self._shard_of(name), method, arguments)
+
+    async def _write(self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
         return (await self._shards.call(self._shard_of(name), method, arguments, timeout_s=FORWARD_TIMEOUT_S)).unwrap()
+
+
+class GatewaySubscriptions(_Forwarder):
+    """Implementation of ``SubscriptionApi`` on a gateway. ``serve_gateway`` is the node's end."""
+
+    def __init__(self, calls: ControlCalls, timeout_s: float) -> None:
+        self._calls = calls
+        self._timeout_s = timeout_s
+
+    async def list_all(self, principal: OnBehalfOf) -> list[SubscriptionInfo]:
+        """Forward the listing."""
+        return await self._read("", LIST, (principal,))
+
+    async def signing_keys(self) -> list[SigningKey]:
+        """Return the published keys."""
+        return await self._read("", SIGNING_KEYS, ())
+
+    async def _read(self, name: str, method: Method[A, _Reply[T]], arguments: A) -> T:
+        return (await self._calls.query(method, arguments, timeout_s=self._timeout_s)).unwrap()
+
+    async def _write(self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
+        reply = await self._calls.call(method, arguments, timeout_s=self._timeout_s, may_repeat=bool(idempotency_key))
+        return reply.unwrap()
+
+
+def serve_gateway(api: SubscriptionApi, base_url: Callable[[], str], calls: CallServer, gateway: Principal) -> None:
+    """Register the operations of ``api`` on a gateway's control link. ``base_url`` returns the node's URL prefix."""
+
+    def with_credential(argument: object) -> object:
+        # A gateway that does not authenticate its clients acts on its own credential, so revoking that still works.
+        if isinstance(argument, OnBehalfOf) and not argument.credential:
+            return replace(argument, credential=delegate(gateway).credential)
+        return argument
+
+    async def execute(operation: _Operation, arguments: tuple[Any, ...]) -> _Reply[Any]:
+        return await _execute(operation, tuple(map(with_credential, arguments)))
+
+    operations = _operations(api) | {
+        CREATE: lambda name, spec, principal, url: api.create(name, spec, principal, url or base_url()),
+        SIGNING_KEYS: api.signing_keys,
+    }
+    for method, operation in operations.items():
+        calls.serve(method, partial(execute, operation))
+
+
+def _operations(api: SubscriptionApi) -> dict[Method[Any, Any], _Operation]:
+    return {
+        CREATE: api.create,
+        GET: api.get,
+        LIST: api.list_all,
+        DELETE: api.delete,
+        LINK: api.link,
+        UNLINK: api.unlink,
+        CLAIM: api.claim,
+        ACK: lambda lease, acks, idempotency_key, done: api.ack(lease, acks, idempotency_key, done=done),
+        VERIFY_TOKEN: api.verify_token,
+    }
 
 
 async def _execute(operation: Callable[..., Awaitable[T]], arguments: tuple[Any, ...]) -> _Reply[T]:

@@ -11,7 +11,6 @@ from durable_streams_client.types import (
     LeaseGrant,
     LeaseRef,
     LinkedStream,
-    OnBehalfOf,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
@@ -25,6 +24,7 @@ from durable_streams_cluster.features.subscriptions.authorization import Subscri
 from durable_streams_cluster.features.subscriptions.dispatcher import TOKEN_TTL_MS
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError, errors_as_unknown_outcome
 from durable_streams_cluster.features.subscriptions.index import IndexedSubscription
+from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.model import Definition
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.service import SubscriptionService

@@ -1,20 +1,34 @@
-"""The typed subscription API that the HTTP routes and the gRPC servicer call.
-
-It uses the SDK's types, so a gateway can pass arguments and results through unchanged.
-"""
+"""The typed subscription API that the HTTP routes and the gRPC servicer call."""
 
 from collections.abc import Sequence
-from typing import Protocol
+from dataclasses import dataclass
+from typing import Annotated, Protocol
+
+from msgspec import Meta
 
 from durable_streams_client.types import (
     LeaseGrant,
     LeaseRef,
-    OnBehalfOf,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
     SubscriptionSpec,
 )
+from durable_streams_cluster.common.limits import KIB
+
+
+@dataclass(frozen=True, slots=True)
+class OnBehalfOf:
+    """The principal for which a request is made, in the form in which it travels to the subscription's shard.
+
+    The shard stores ``owner`` and ``credential``, so their sizes are checked when a call is decoded.
+    """
+
+    scopes: tuple[str, ...]
+    owner: Annotated[str, Meta(max_length=8 * KIB)] | None
+    """The principal's name, which owns the subscriptions that it creates."""
+    credential: Annotated[bytes, Meta(max_length=16 * KIB)] = b""
+    """An encoded ``CredentialRef``, by which the shard detects revocation. Empty if authentication is disabled."""
 
 
 class SubscriptionApi(Protocol):

@@ -6,7 +6,7 @@ from random import Random
 from typing import Literal, NamedTuple, get_args
 from urllib.parse import unquote
 
-from durable_streams_client.types import LeaseRef, OnBehalfOf
+from durable_streams_client.types import LeaseRef
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import PUBLIC_PRINCIPAL, PolicyEpoch, Principal, UsageCounters
@@ -15,7 +15,7 @@ from durable_streams_cluster.common.errors import Forbidden
 from durable_streams_cluster.features.subscriptions import schemas, validation
 from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
+from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf, SubscriptionApi
 from durable_streams_cluster.http_api import extensions, paths, responses
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, Request, RequestRejected
 from durable_streams_cluster.http_api.headers import COMMON
@@ -141,7 +141,7 @@ class SubscriptionRoutes:
                 principal=delegate(caller),
                 worker_token=_bearer_token(request) if route.operation in WORKER_OPERATIONS else "",
                 base_url=(request.origin + paths.PREFIX[:-1]).decode("latin-1"),
-                # A gateway resends the RPC with this key if its connection to a node fails.
+                # A gateway resends the call with this key if its link to a node fails.
                 idempotency_key=self._rng.randbytes(8).hex(),
             )
         )

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -35,15 +35,6 @@ _GENERAL_CODES: Mapping[str, "Error.Code.ValueType"] = {
 _Method = Callable[[Principal, Any], Awaitable[Message]]
 
 
-class _Delegable(Protocol):
-    """A request with an ``on_behalf_of`` field."""
-
-    @property
-    def on_behalf_of(self) -> pb.OnBehalfOf: ...
-
-    def HasField(self, field_name: Any) -> bool: ...  # noqa: N802
-
-
 class SubscriptionsServicer:
     """Adapter between protobuf messages and the typed subscription API."""
 
@@ -64,40 +55,39 @@ class SubscriptionsServicer:
             "Claim": self._claim,
             "Ack": self._ack,
             "Release": self._release,
-            "VerifyToken": self._verify_token,
             "ListSigningKeys": self._list_signing_keys,
         }
         return {method.full_name: partial(_handle, methods[method.name]) for method in SERVICE.methods}
 
     async def _create(self, caller: Principal, request: pb.CreateSubscriptionRequest) -> pb.CreateSubscriptionResponse:
-        base_url = request.base_url if request.base_url and caller.scopes.is_gateway else self._base_url()
         spec = _decode_spec(request.spec)
-        info, created = await self._api.create(request.subscription_id, spec, _principal(caller, request), base_url)
+        info, created = await self._api.create(request.subscription_id, spec, delegate(caller), self._base_url())
         return pb.CreateSubscriptionResponse(subscription=_encode_info(info), created=created)
 
     async def _get(self, caller: Principal, request: pb.GetSubscriptionRequest) -> pb.GetSubscriptionResponse:
-        info = await self._api.get(request.subscription_id, _principal(caller, request))
+        info = await self._api.get(request.subscription_id, delegate(caller))
         return pb.GetSubscriptionResponse(subscription=_encode_info(info))
 
-    async def _list(self, caller: Principal, request: pb.ListSubscriptionsRequest) -> pb.ListSubscriptionsResponse:
-        subscriptions = await self._api.list_all(_principal(caller, request))
+    async def _list(self, caller: Principal, _: pb.ListSubscriptionsRequest) -> pb.ListSubscriptionsResponse:
+        subscriptions = await self._api.list_all(delegate(caller))
         return pb.ListSubscriptionsResponse(subscriptions=map(_encode_info, subscriptions))
 
     async def _delete(self, caller: Principal, request: pb.DeleteSubscriptionRequest) -> pb.DeleteSubscriptionResponse:
-        await self._api.delete(request.subscription_id, _principal(caller, request))
+        await self._api.delete(request.subscription_id, delegate(caller))
         return pb.DeleteSubscriptionResponse()
 
     async def _link(self, caller: Principal, request: pb.LinkStreamsRequest) -> pb.LinkStreamsResponse:
-        await self._api.link(request.subscription_id, request.paths, _principal(caller, request))
+        await self._api.link(request.subscription_id, request.paths, delegate(caller))
         return pb.LinkStreamsResponse()
 
     async def _unlink(self, caller: Principal, request: pb.UnlinkStreamsRequest) -> pb.UnlinkStreamsResponse:
-        await self._api.unlink(request.subscription_id, request.paths, _principal(caller, request))
+        await self._api.unlink(request.subscription_id, request.paths, delegate(caller))
         return pb.UnlinkStreamsResponse()
 
     async def _claim(self, caller: Principal, request: pb.ClaimRequest) -> pb.ClaimResponse:
-        principal = _principal(caller, request)
-        grant = await self._api.claim(request.subscription_id, request.worker, principal, request.idempotency_key)
+        grant = await self._api.claim(
+            request.subscription_id, request.worker, delegate(caller), request.idempotency_key
+        )
         return pb.ClaimResponse(
             wake_id=grant.lease.wake_id,
             generation=grant.lease.generation,
@@ -120,10 +110,6 @@ class SubscriptionsServicer:
         await self._api.release(_decode_lease(request.lease), request.idempotency_key)
         return pb.ReleaseResponse()
 
-    async def _verify_token(self, _: Principal, request: pb.VerifyTokenRequest) -> pb.VerifyTokenResponse:
-        await self._api.verify_token(request.subscription_id, request.token)
-        return pb.VerifyTokenResponse()
-
     async def _list_signing_keys(self, _: Principal, __: pb.ListSigningKeysRequest) -> pb.ListSigningKeysResponse:
         keys = await self._api.signing_keys()
         return pb.ListSigningKeysResponse(keys=[pb.SigningKey(id=key.id, public_key=key.public_key) for key in keys])
@@ -131,28 +117,14 @@ class SubscriptionsServicer:
 
 async def _handle(method: _Method, principal: Principal, request: Message) -> Message:
     """Run the method, and convert a rejection to an ``Error``."""
-    size = request.ByteSize()
     try:
-        # A gateway is exempt: it has already limited the HTTP body, and its request adds further fields.
-        if not principal.scopes.is_gateway:
-            validation.check_size("request", size, validation.MAX_REQUEST_BYTES)
+        validation.check_size("request", request.ByteSize(), validation.MAX_REQUEST_BYTES)
         return await method(principal, request)
     except SubscriptionError as rejection:
         error = Error(code=_GENERAL_CODES.get(rejection.code, Error.SUBSCRIPTION), message=str(rejection))
         code = pb.SubscriptionError.Code.Value(rejection.code)
         error.detail.Pack(pb.SubscriptionError(code=code, holder=rejection.holder, generation=rejection.generation))
         raise RpcFailure(error) from None
-
-
-def _principal(caller: Principal, request: _Delegable) -> types.OnBehalfOf:
-    """Return the principal to authorize. Only a gateway may act on behalf of another principal."""
-    own = delegate(caller)
-    if not request.HasField("on_behalf_of"):
-        return own
-    # Falling back to the caller's own scopes would lend them to every client of a misconfigured gateway.
-    caller.check_gateway()
-    client = request.on_behalf_of
-    return types.OnBehalfOf(tuple(client.scopes), client.owner or None, client.credential or own.credential)
 
 
 def _decode_spec(spec: pb.SubscriptionSpec) -> types.SubscriptionSpec:

@@ -16,13 +16,16 @@ from durable_streams_cluster.features.subscriptions import dispatcher, openapi
 from durable_streams_cluster.features.subscriptions.authorization import SubscriptionAuthorizer
 from durable_streams_cluster.features.subscriptions.catalog import StreamCatalog
 from durable_streams_cluster.features.subscriptions.compactor import SubscriptionLogCompactor
-from durable_streams_cluster.features.subscriptions.forwarding import ShardedSubscriptions
+from durable_streams_cluster.features.subscriptions.forwarding import (
+    GatewaySubscriptions,
+    ShardedSubscriptions,
+    serve_gateway,
+)
 from durable_streams_cluster.features.subscriptions.handlers import LocalSubscriptions
 from durable_streams_cluster.features.subscriptions.index import INDEX_TASK, SubscriptionIndex
 from durable_streams_cluster.features.subscriptions.interface import SubscriptionApi
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.quota import SubscriptionQuota
-from durable_streams_cluster.features.subscriptions.remote import RemoteSubscriptions
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, SubscriptionRoutes
 from durable_streams_cluster.features.subscriptions.service import SubscriptionService
 from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
@@ -164,6 +167,7 @@ def contribute(context: NodeContext, components: SubscriptionComponents) -> Cont
     return Contribution(
         http=[partial(http_routes, JsonHandler(components.api), context.rng)],
         rpc_handlers=SubscriptionsServicer(components.api, context.base_url).handlers(),
+        control_services=[partial(serve_gateway, components.api, context.base_url)],
         tasks=components.tasks,
     )
 
@@ -175,7 +179,7 @@ def _on_node(context: NodeContext) -> Contribution:
 
 def _on_gateway(context: GatewayContext) -> Contribution:
     limits = context.config.limits
-    api = RemoteSubscriptions(context.transport.subscriptions, limits.proposal_timeout_s + TIMEOUT_MARGIN_S)
+    api = GatewaySubscriptions(context.control, limits.proposal_timeout_s + TIMEOUT_MARGIN_S)
     return Contribution(
         http=[partial(http_routes, JsonHandler(api), context.rng)],
         rpc_handlers=SubscriptionsServicer(api, context.base_url).handlers(),

@@ -9,12 +9,12 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from durable_streams_client.types import OnBehalfOf
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo, StreamService
 from durable_streams_cluster.api.shards import ShardCalls, SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
+from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, Operation, RoutedRequest, RouteMatch
 from durable_streams_cluster.features.subscriptions.signing import Key, Keyring
 from durable_streams_cluster.features.subscriptions.wiring import SubscriptionComponents

@@ -1,26 +1,29 @@
-"""Tests of the Subscriptions gRPC service and the gateway's client of it, over a real channel."""
+"""Tests of the Subscriptions gRPC service and of a gateway's subscription calls, over a real channel."""
 
 import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import grpc
 import pytest
 
 from durable_streams_client import tokens
-from durable_streams_client.transport.grpc.transport import GrpcTransport
+from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.authenticator import Authenticator, Credentials
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.remote import RemoteSubscriptions
+from durable_streams_cluster.features.subscriptions.forwarding import GatewaySubscriptions, serve_gateway
+from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, RoutedRequest, RouteMatch
 from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
+from durable_streams_cluster.grpc_api.control_link import ControlService
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_proto.v1 import subscriptions_pb2 as pb
 from durable_streams_proto.v1.subscriptions_pb2_grpc import SubscriptionsStub
@@ -35,6 +38,7 @@ from tests.cluster.features.subscriptions.harness import (
 )
 from tests.cluster.grpc_api.harness import expect_error, grpc_node
 from tests.cluster.grpc_api.test_auth import make_authenticator, token_metadata
+from tests.cluster.grpc_api.test_link import control_client_for
 
 NODE_URL = "http://10.0.0.1/v1/stream"
 ADA: dict[str, Any] = {"scopes": ("all:*",), "owner": "ada"}
@@ -46,10 +50,16 @@ async def serve_node(
     authenticator: Authenticator | None, *, checks_credentials: bool = False
 ) -> AsyncIterator[tuple[SubscriptionNode, str]]:
     """Serve subscriptions, and yield the node and its gRPC target."""
-    handlers = WriteOnce[RpcHandlers]()
-    async with grpc_node(authenticator=authenticator, feature_services=[SERVICE], feature_handlers=handlers) as server:
+    handlers, control_services = WriteOnce[RpcHandlers](), list[ControlService]()
+    async with grpc_node(
+        authenticator=authenticator,
+        feature_services=[SERVICE],
+        feature_handlers=handlers,
+        control_services=control_services,
+    ) as server:
         node = SubscriptionNode(server.world, authenticator=authenticator if checks_credentials else None)
         handlers.set(SubscriptionsServicer(node.api, lambda: NODE_URL).handlers())
+        control_services.append(partial(serve_gateway, node.api, lambda: NODE_URL))
         try:
             yield node, server.target
         finally:
@@ -59,11 +69,9 @@ async def serve_node(
 
 @asynccontextmanager
 async def connect_gateway(target: str, credentials: str | None = None) -> AsyncIterator[JsonHandler]:
-    transport = GrpcTransport([target], credentials or tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/"], ttl_s=60))
-    try:
-        yield JsonHandler(RemoteSubscriptions(transport.subscriptions, 10))
-    finally:
-        await transport.aclose()
+    token = credentials or tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/"], ttl_s=600)
+    async with control_client_for(target, token) as client:
+        yield JsonHandler(GatewaySubscriptions(client, 10))
 
 
 async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
@@ -121,19 +129,39 @@ async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
         await check(204, make_request("delete", **ADA))
 
 
-async def test_gateway_whose_own_token_is_rejected_is_unavailable() -> None:
-    async with serve_node(make_authenticator()) as (_, target), connect_gateway(target, "forged") as remote:
+@pytest.mark.slow
+@pytest.mark.parametrize("scopes", [None, ["all:*"]])
+async def test_gateway_whose_own_token_is_rejected_is_unavailable(scopes: list[str] | None) -> None:
+    token = tokens.mint(SIGNING_KEY, allow=scopes) if scopes else "forged"
+    async with serve_node(make_authenticator()) as (node, target), connect_gateway(target, token) as remote:
         with pytest.raises(Unavailable, match="gateway's token"):
-            await remote.handle(make_request("list", ""))
+            await remote.handle(make_request("create", body=webhook_spec(), scopes=("read:b/",), owner="eve"))
+        assert not node.index.by_name
 
 
-async def test_only_a_gateway_may_set_the_base_url() -> None:
+async def test_gateway_without_authentication_or_url_uses_its_own_credential_and_the_url_of_the_node() -> None:
+    authenticator = make_authenticator()
+    token = tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/"])
+    async with serve_node(authenticator) as (node, target), connect_gateway(target, token) as remote:
+        _, body = await remote.handle(replace(make_request("create", body=webhook_spec()), base_url=""))
+        assert json.loads(body)["webhook"]["signing"]["jwks_url"] == f"{NODE_URL}/__ds/jwks.json"
+        gateway = await authenticator.authenticate(Credentials(token))
+        assert node.index.by_name["sub"].checked_definition.credential == gateway.credential
+
+
+async def test_rejects_an_oversized_principal() -> None:
+    async with serve_node(make_authenticator()) as (_, target), connect_gateway(target) as remote:
+        for principal in (OnBehalfOf(("all:*",), "x" * 9000), OnBehalfOf(("all:*",), "ada", bytes(17_000))):
+            with pytest.raises(BadRequest, match="length"):
+                await remote.api.list_all(principal)
+
+
+async def test_rpc_checks_the_scopes_of_its_caller_and_uses_the_url_of_the_node() -> None:
     async with serve_node(make_authenticator()) as (_, target), grpc.aio.insecure_channel(target) as channel:
         stub = SubscriptionsStub(channel)
         request = pb.CreateSubscriptionRequest(
             subscription_id="sub",
             spec=pb.SubscriptionSpec(type=pb.SUBSCRIPTION_TYPE_WEBHOOK, pattern="a/*", webhook_url=WEBHOOK_URL),
-            base_url="https://evil.test/v1/stream",
         )
         status, error = await expect_error(
             stub.CreateSubscription(request, metadata=token_metadata("read+subscribe:b/"))
@@ -157,14 +185,6 @@ async def test_rejects_invalid_fields_that_http_cannot_express(method: str, requ
     async with serve_node(None) as (_, target), grpc.aio.insecure_channel(target) as channel:
         status, error = await expect_error(getattr(SubscriptionsStub(channel), method)(request_))
         assert (status, error.message.partition(":")[0]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
-
-
-async def test_gateway_without_gateway_scope_does_not_lend_its_own_scopes() -> None:
-    token = tokens.mint(SIGNING_KEY, allow=["all:*"], ttl_s=60)
-    async with serve_node(make_authenticator()) as (node, target), connect_gateway(target, token) as remote:
-        with pytest.raises(Unavailable, match="gateway's token"):
-            await remote.handle(make_request("create", body=webhook_spec(), scopes=("read:b/",), owner="eve"))
-        assert not node.index.by_name
 
 
 async def test_revocation_reaches_subscription_created_through_gateway() -> None:

@@ -8,11 +8,12 @@ import pytest
 
 from durable_streams_client.errors import NoWorkError, UnavailableError
 from durable_streams_client.subscriptions.worker import Worker, WorkItem
-from durable_streams_client.types import NOW, CallOptions, LeaseGrant, LeaseRef, OnBehalfOf, Page, StreamAck
+from durable_streams_client.types import NOW, CallOptions, LeaseGrant, LeaseRef, Page, StreamAck
 from durable_streams_cluster.api import interface
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
+from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.streams import offsets
 from tests.client.fake_transport import make_client
 from tests.cluster.features.subscriptions.harness import JSON
