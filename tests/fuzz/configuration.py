@@ -9,9 +9,11 @@ from urllib.parse import quote
 
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.config.environment import is_service_link, unknown_env_warnings
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.prefix_policies import NO_POLICY, parse_policies
-from durable_streams_cluster.config.schema import Address, is_service_link, parse_address, parse_duration
+from durable_streams_cluster.config.schema import Address, parse_address
+from durable_streams_cluster.config.value_types import parse_duration
 from durable_streams_cluster.http_api import paths
 from durable_streams_common.parsing import parse_host, parse_size
 from tests.fuzz.assertions import assert_error_message
@@ -45,8 +47,8 @@ def check_config(data: bytes) -> None:
     config = try_load(flags, environ, file.decode("utf-8", "replace") if separator else None)
     if config is None:
         return
-    reloaded = try_load({}, {}, config.to_toml())
-    assert reloaded is not None, config.to_toml()
+    reloaded = try_load({}, {}, config.values.to_toml())
+    assert reloaded is not None, config.values.to_toml()
     for name in ROUND_TRIP_FIELDS:
         assert getattr(reloaded, name) == getattr(config, name), name
     for address in (config.listen.http, config.listen.grpc, config.listen.peer, config.listen.ops):
@@ -55,7 +57,7 @@ def check_config(data: bytes) -> None:
     assert not Address(config.advertise, 0).is_wildcard
     if config.public_url is not None:
         assert all("!" <= char <= "~" for char in config.public_url), "the URL is not valid in a header"
-    for warning in config.warnings:
+    for warning in (*unknown_env_warnings(environ), *config.warnings):
         assert warning.startswith(("ignored unknown environment variables: ", "cors-origins: "))
 
 

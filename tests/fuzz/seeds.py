@@ -1,6 +1,6 @@
 """Hand-written seed inputs and dictionary tokens. Inputs that campaigns discovered are in ``corpus/``."""
 
-from durable_streams_cluster.config.schema import SETTINGS as ALL_SETTINGS
+from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.storage.rocksdb import wal_recovery
 from durable_streams_proto.v1 import peer_pb2 as pb
 from durable_streams_proto.v1 import streams_pb2 as streams
@@ -300,8 +300,8 @@ TOML_TOKENS = (
         b"\xff",
         b"\xc2\xa0",
     ),
-    *(setting.key.encode() for setting in ALL_SETTINGS),
-    *(setting.env.encode() + b"=" for setting in ALL_SETTINGS),
+    *(setting.key.encode() for setting in Config.settings().values()),
+    *(setting.env.encode() + b"=" for setting in Config.settings().values()),
     *(
         b"http://",
         b"https://[::1]:80/",

@@ -101,7 +101,7 @@ PLANTED_BUGS: list[tuple[str, object, str, object]] = [
     ("peer_rpc", rpc_codec, "parse_address", lambda text: None),
     ("peer_rpc", rpc_codec, "_validate_instance_id", lambda number: number),
     ("config", sources, "_is_string_or_int64", lambda value: True),
-    ("config", node, "parse_url", lambda text: text or None),
+    ("config", node.Config, "_validate_listeners", lambda self, listeners, has_peer_tls: self),
     ("settings", prefix_policies, "_unmatchable_reason", lambda prefix: None),
     ("wire", connection, "MAX_PIPELINED", 1_000),
     ("wire", Connection, "check_timeouts", lambda self, now_ms: None),

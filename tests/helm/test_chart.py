@@ -17,9 +17,10 @@ from yamllint import linter
 from durable_streams_client.postgres import SyncConfig, TableConfig
 from durable_streams_client.postgres.config_file import parse_config
 from durable_streams_cluster.common.version import __version__
+from durable_streams_cluster.config.environment import unknown_env_warnings
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, SETTINGS
+from durable_streams_cluster.config.prefix_policies import parse_policies
 from tests.helm import tools
 from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, Object, find_all, find_one, helm, render, to_golden
 
@@ -173,6 +174,16 @@ def test_rendered_configs_load() -> None:
             assert all(warning.startswith("cors-origins: ") for warning in gateway.warnings)
 
 
+def test_renders_numbers_as_toml_integers(tmp_path: Path) -> None:
+    config = {"max-connections": 20000, "prefixes": {"logs/": {"max-bytes": 10_000_000, "event-offsets": False}}}
+    values = tmp_path / "values.yaml"
+    values.write_text(yaml.safe_dump(yaml.safe_load(VALUES[0].read_text()) | {"nodes": {"config": config}}))
+    objects = render(values=values)
+    loaded = load_node_config(objects, find_all(objects, "StatefulSet")[0])
+    assert loaded.limits.max_connections == 20000
+    assert loaded.policies == parse_policies("logs/ max-bytes=10000000 event-offsets=off")
+
+
 def test_postgres_connector_loads_its_config_and_can_reach_the_nodes() -> None:
     objects = render(values=CHART / "ci" / "ha-values.yaml")
     name = f"{find_one(objects, 'StatefulSet')['metadata']['name']}-postgres-sync"
@@ -266,6 +277,7 @@ def load_node_config(objects: list[Object], stateful_set: Object) -> Config:
                 value = variable["value"].replace("$(DURABLE_STREAMS_NODE)", name)
         environment[variable["name"]] = value
     (config_map,) = (volume["configMap"]["name"] for volume in pod["volumes"] if volume["name"] == "config")
+    assert unknown_env_warnings(environment) == ()
     return Config.load({}, environment, find_one(objects, "ConfigMap", config_map)["data"]["durable-streams.toml"])
 
 
@@ -275,6 +287,7 @@ def secret_environment(objects: list[Object]) -> dict[str, str]:
     variables = {env["name"]: env["value"] for env in container["env"] if env["name"].endswith(("_AUTH_FILE", "_CA"))}
     folders = [mount["mountPath"] for mount in container["volumeMounts"]]
     assert all(any(value.startswith(f"{folder}/") for folder in folders) for value in variables.values())
+    assert unknown_env_warnings(variables) == ()
     return variables
 
 
@@ -293,9 +306,9 @@ def test_schema_exposes_all_settings_except_chart_managed_ones() -> None:
     }
     chart_managed |= {"initial-cluster", "join", "drain-timeout", "auth-file", "tls", "shards", "shard", "directory"}
     chart_managed |= {"machine"}
-    settings = {setting.key.partition(".")[0] for setting in SETTINGS}
+    settings = {key.partition(".")[0] for key in Config.settings()}
     assert set(schema["nodes"]["properties"]["config"]["properties"]) == settings - chart_managed
-    gateway_settings = {setting.key.partition(".")[0] for setting in GATEWAY_SETTINGS}
+    gateway_settings = {key.partition(".")[0] for key in GatewayConfig.settings()}
     chart_managed |= {"target", "target-ca", "workers", "public-url", "token"}
     assert set(schema["gateway"]["properties"]["config"]["properties"]) == gateway_settings - chart_managed
 

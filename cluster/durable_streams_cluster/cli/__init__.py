@@ -3,8 +3,10 @@
 - ``main``: adds the commands to the ``durable-streams`` tree, through an entry point.
 - ``serve`` (with ``config check``), ``gateway``, ``devcluster`` (``cluster up``), ``secure``, ``recover``, ``restore``
   (with ``admin verify``): the commands.
+- ``settings``: the setting flags, and loading a configuration from all sources.
 - ``process``: signals, exit codes, the ready line and the open-file limit.
-- ``workers``: supervises the processes of ``gateway --workers`` and ``serve --shards``, which share ports.
+- ``supervisor``: starts and stops child processes, for ``workers`` and ``devcluster``.
+- ``workers``: restarts the processes of ``gateway --workers`` and ``serve --shards``, which share ports.
 - ``child``: runs a command until standard input closes.
 
 This is the top layer: it may import any server package and the SDK. It is the only server package that reads the

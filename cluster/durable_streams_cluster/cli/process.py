@@ -11,14 +11,15 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 from durable_streams_client.cli.parser import CommandParser, Handler
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskUnresponsive
 from durable_streams_cluster.common.limits import MIN_CONNECTIONS, FilePlan, Limits
-from durable_streams_cluster.config.node import LogConfig
+from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.config.server import LogConfig, ServerConfig
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.tracing import exporting_spans
 
@@ -36,8 +37,9 @@ _MACOS_OPEN_MAX = 10_240
 
 _log = logging.getLogger(__name__)
 
-ServerMain = Callable[[Limits, asyncio.Event, Callable[[str], None]], Awaitable[None]]
-"""A server's main coroutine. It serves within the limits until the event is set, then drains.
+ConfigT = TypeVar("ConfigT", bound=ServerConfig)
+ServerMain = Callable[[ConfigT, asyncio.Event, Callable[[str], None]], Awaitable[None]]
+"""A server's main coroutine. It serves with the configuration until the event is set, then drains.
 
 It calls the callback once, with the ready line.
 """
@@ -56,10 +58,8 @@ def reports_config_errors(handler: Handler) -> Handler:
 
 
 def serve(
-    log_config: LogConfig,
-    warnings: Sequence[str],
-    limits: Limits,
-    main: ServerMain,
+    config: ConfigT,
+    main: ServerMain[ConfigT],
     *,
     has_store: bool,
     relays_grpc: bool = False,
@@ -69,34 +69,33 @@ def serve(
     """Run ``main`` on a new event loop until SIGTERM or SIGINT, and return the exit code.
 
     Args:
-        log_config: The logging configuration.
-        warnings: Configuration warnings to log at startup.
-        limits: The configured limits. ``main`` gets a lower connection limit if the open-file limit requires it.
+        config: The configuration. ``main`` gets a lower connection limit if the open-file limit requires it.
         main: The server to run.
         has_store: Whether the server has an on-disk store, which needs file descriptors.
         relays_grpc: Whether the server has a gRPC listener with authentication, which needs further descriptors.
-        service_name: The service name in traces. Empty disables tracing.
+        service_name: The service name in traces. Empty disables tracing, whatever the configuration says.
         log_fields: Fields for every log line, which distinguish processes that share a log.
     """
-    logs.configure(log_config.format, log_config.level, fields=log_fields)
-    for warning in warnings:
+    logs.configure(config.log.format, config.log.level, fields=log_fields)
+    for warning in config.warnings:
         _log.warning("configuration warning", extra={"fields": {"detail": warning}})
     loop_factory = _loop_factory()
     try:
-        effective_limits = _fit_open_files(limits, has_store=has_store, relays_grpc=relays_grpc)
-        with exporting_spans(service_name), asyncio.Runner(loop_factory=loop_factory) as runner:
-            runner.run(_run(effective_limits, main))
+        limits = _fit_open_files(config.limits, has_store=has_store, relays_grpc=relays_grpc)
+        spans = exporting_spans(service_name if config.traces else "")
+        with spans, asyncio.Runner(loop_factory=loop_factory) as runner:
+            runner.run(_run(replace(config, limits=limits), main))
     except (ConfigError, DataDirLocked) as error:
-        return _report_fatal(log_config, error, EXIT_USAGE)
+        return _report_fatal(config.log, error, EXIT_USAGE)
     except DiskUnresponsive as error:
-        _report_fatal(log_config, error, EXIT_FAULT)
+        _report_fatal(config.log, error, EXIT_FAULT)
         _exit_now()
     except Exception as error:  # the last chance to turn an exception into an exit code
-        return _report_fatal(log_config, error, EXIT_FAULT)
+        return _report_fatal(config.log, error, EXIT_FAULT)
     return EXIT_OK
 
 
-async def _run(limits: Limits, main: ServerMain) -> None:
+async def _run(config: ConfigT, main: ServerMain[ConfigT]) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -119,7 +118,7 @@ async def _run(limits: Limits, main: ServerMain) -> None:
         _tune_gc()
         print_ready(line)
 
-    await main(limits, stopping, on_ready)
+    await main(config, stopping, on_ready)
 
 
 def _tune_gc() -> None:
@@ -151,6 +150,20 @@ def print_ready(line: str) -> None:
         _log.warning("cannot write the ready line", extra={"fields": {"error": str(error)}})
         # Keep serving. Redirect the output, or the final flush would fail and turn a clean exit into code 120.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+
+
+def console_fields(config: ServerConfig, http: Address) -> list[str]:
+    """Return the ready line's field with the URL of the web console, or no field if the console is off."""
+    if not config.has_console:
+        return []
+    address = Address("localhost", http.port) if http.is_wildcard else http
+    base_url = config.public_url or f"{'http' if config.tls is None else 'https'}://{address}"
+    return [f"console={base_url}/console/"]
+
+
+def silence_grpc_core() -> None:
+    """Limit the log of gRPC's C core, which ignores the log format, to errors. Call this before importing gRPC."""
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:

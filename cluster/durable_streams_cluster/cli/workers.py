@@ -1,19 +1,13 @@
-"""Supervision of worker processes that share listen ports: those of ``gateway --workers`` and ``serve --shards``.
-
-As in ``devcluster.supervisor``, each worker's standard input is a pipe. It closes when this process exits for any
-reason, and the worker then stops.
-"""
+"""Worker processes that share listen ports: those of ``gateway --workers`` and ``serve --shards``."""
 
 import asyncio
 import contextlib
 import errno
 import logging
-import signal
 import socket
-from asyncio.subprocess import PIPE, Process
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from durable_streams_cluster.cli.supervisor import ProcessSupervisor, gather_until
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.config.schema import Address
 
@@ -62,10 +56,9 @@ class WorkerPool:
                 self.addresses[name] = Address(address.host, reservation.getsockname()[1])
             self._port_reservations = reservations.pop_all()
         flags = [word for name, address in self.addresses.items() for word in (f"--{name}", str(address))]
-        self._program = [*program, *flags, "--worker"]
-        self._processes: dict[int, Process] = {}
-        self._spawning: set[asyncio.Future[Process]] = set()
-        self._supervisors: list[asyncio.Task[None]] = []
+        commands = {number: [*program, *flags, "--worker", str(number)] for number in range(count)}
+        self._supervisor = ProcessSupervisor(commands, on_kill=self._log_kill)
+        self._restarters: list[asyncio.Task[None]] = []
         self._role = role
         self._log_field = log_field
         self._count = count
@@ -73,7 +66,22 @@ class WorkerPool:
 
     def pids(self) -> list[int]:
         """Return the process IDs of the running workers."""
-        return [process.pid for _, process in sorted(self._processes.items()) if process.returncode is None]
+        return list(self._supervisor.pids().values())
+
+    async def run(self, stopping: asyncio.Event, on_ready: Callable[[Sequence[str]], None]) -> bool:
+        """Call :meth:`start`, pass the ready lines to ``on_ready``, and call :meth:`stop` once ``stopping`` is set.
+
+        Returns:
+            The result of :meth:`stop`.
+        """
+        try:
+            lines = await self.start(stopping)
+            if not stopping.is_set():
+                on_ready(lines)
+            await stopping.wait()
+        finally:
+            is_clean = await self.stop()
+        return is_clean
 
     async def start(self, stopping: asyncio.Event) -> list[str]:
         """Start all workers and return their ready lines. If ``stopping`` is set first, return the lines so far.
@@ -85,19 +93,7 @@ class WorkerPool:
             ConfigError: A worker exited with code 2 before it was ready.
             Unavailable: A worker exited for another reason before it was ready.
         """
-        stopped: asyncio.Future[Any] = asyncio.ensure_future(stopping.wait())
-        starts = [asyncio.ensure_future(self._start_and_supervise(number)) for number in range(self._count)]
-        try:
-            pending = {stopped, *starts}
-            while not stopped.done() and any(not future.done() for future in starts):
-                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-                for future in done - {stopped}:
-                    future.result()
-            return [future.result() for future in starts if future.done()]
-        finally:
-            for future in (stopped, *starts):
-                future.cancel()
-            await asyncio.gather(*starts, return_exceptions=True)  # Several workers often fail for the same reason.
+        return await gather_until(stopping, map(self._start_and_keep_running, range(self._count)))
 
     async def stop(self) -> bool:
         """Send SIGTERM to every worker, wait for the stop timeout, and kill those that are still running.
@@ -105,35 +101,26 @@ class WorkerPool:
         Returns:
             False if a running worker failed to drain or had to be killed.
         """
-        for task in self._supervisors:
+        for task in self._restarters:
             task.cancel()
-        await asyncio.gather(*self._spawning, *self._supervisors, return_exceptions=True)
-        running = {number: process for number, process in self._processes.items() if process.returncode is None}
-        for process in running.values():
-            with contextlib.suppress(ProcessLookupError):
-                process.terminate()
-        if pending := [asyncio.ensure_future(process.wait()) for process in running.values()]:
-            await asyncio.wait(pending, timeout=self._stop_timeout_s)
-        for number, process in running.items():
-            if process.returncode is None:
-                log.error("worker did not stop in time; killing it", extra={"fields": {self._log_field: number}})
-                process.kill()
-            await process.wait()
-        self._port_reservations.close()
-        # SIGTERM itself ends a worker that has not installed its signal handlers yet.
-        return all(process.returncode in (0, -signal.SIGTERM) for process in running.values())
+        await asyncio.gather(*self._restarters, return_exceptions=True)
+        with self._port_reservations:
+            return await self._supervisor.stop(self._stop_timeout_s)
 
-    async def _start_and_supervise(self, number: int) -> str:
+    def _log_kill(self, number: int) -> None:
+        log.error("worker did not stop in time; killing it", extra={"fields": {self._log_field: number}})
+
+    async def _start_and_keep_running(self, number: int) -> str:
         line = await self._start(number)
-        self._supervisors.append(asyncio.ensure_future(self._supervise(number)))
+        self._restarters.append(asyncio.ensure_future(self._keep_running(number)))
         return line
 
-    async def _supervise(self, number: int) -> None:
+    async def _keep_running(self, number: int) -> None:
         """Restart a ready worker whenever it exits."""
         loop, delays_s = asyncio.get_running_loop(), _restart_delays_s()
         while True:
             ready_at_s = loop.time()
-            code = await self._processes[number].wait()
+            code = await self._supervisor.wait(number)
             fields = {self._log_field: number, "status": _describe_exit(code)}
             log.error("worker exited; restarting", extra={"fields": fields})
             if loop.time() - ready_at_s > MAX_RESTART_DELAY_S:
@@ -153,25 +140,11 @@ class WorkerPool:
                 return
 
     async def _start(self, number: int) -> str:
-        # Shield the spawn. Cancelling it halfway would leave an untracked process that is never reaped.
-        spawning = asyncio.ensure_future(self._spawn(number))
-        self._spawning.add(spawning)
-        spawning.add_done_callback(self._spawning.discard)
-        process = await asyncio.shield(spawning)
-        assert process.stdout is not None
-        line = (await process.stdout.readline()).decode(errors="replace").strip()
-        if not line.startswith("ready "):
-            code = await process.wait()
-            error_type = ConfigError if code == 2 else Unavailable
-            raise error_type(f"{self._role} {number} could not start ({_describe_exit(code)}): see its last log line")
-        return line
-
-    async def _spawn(self, number: int) -> Process:
-        process = await asyncio.create_subprocess_exec(
-            *self._program, str(number), stdin=PIPE, stdout=PIPE, start_new_session=True
-        )
-        self._processes[number] = process
-        return process
+        if line := await self._supervisor.start(number):
+            return line
+        code = await self._supervisor.wait(number)
+        error_type = ConfigError if code == 2 else Unavailable
+        raise error_type(f"{self._role} {number} could not start ({_describe_exit(code)}): see its last log line")
 
 
 def join_field(ready_lines: Sequence[str], name: str) -> str:

@@ -1,105 +1,16 @@
 """A standalone gateway's validated, immutable configuration."""
 
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Self
 
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.config.node import (
-    LogConfig,
-    cors_warnings,
-    parse_limits,
-    parse_listeners,
-    parse_log_config,
-    parse_origins,
-    parse_tls,
-)
-from durable_streams_cluster.config.proxy import ProxyConfig
-from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, Address, TlsFiles, parse_address
-from durable_streams_cluster.config.sources import (
-    Values,
-    int_between,
-    parse_switch,
-    parse_url,
-    resolve,
-    split_list,
-    unknown_env_warnings,
-)
+from durable_streams_cluster.config.limits import LimitSettings
+from durable_streams_cluster.config.schema import GATEWAY, LIMITS, LISTEN, Address, ValueType, parse_address, section
+from durable_streams_cluster.config.server import HTTP_HELP, OPS_HELP, ServerConfig
+from durable_streams_cluster.config.value_types import ADDRESS, FILE, SIZE, int_between, optional, split_list
 
 MAX_WORKERS = 64
-
-
-@dataclass(frozen=True, slots=True)
-class GatewayConfig:
-    """A gateway's configuration. Create it with :meth:`load`, which validates it."""
-
-    target: tuple[str, ...]
-    """``HOST:PORT`` of the nodes' client gRPC listeners."""
-    token: str | None
-    workers: int
-    http: Address
-    grpc: Address | None
-    """None if the gateway does not serve gRPC."""
-    ops: Address
-    public_url: str | None
-    origins: frozenset[bytes] | None
-    """Allowed CORS origins. None allows all."""
-    has_console: bool
-    cache_all_pages: bool
-    """Whether HTTP caches may reuse pages that can be stale (``http_api.caching``)."""
-    auth_file: str | None
-    """Path of the authorization policy (``auth.policy``)."""
-    tls: TlsFiles | None
-    """TLS files of the gateway's listeners. The certificate is also presented to nodes that require one."""
-    target_ca: str | None
-    """CA file for verifying the nodes. None means plaintext connections to them."""
-    traces: bool
-    """Whether requests are traced (``telemetry.otel``)."""
-    log: LogConfig
-    limits: Limits
-    proxy: ProxyConfig
-    warnings: tuple[str, ...]
-    """Non-fatal configuration problems, to be logged at startup."""
-
-    @staticmethod
-    def load(
-        argv_values: Mapping[str, str], environ: Mapping[str, str], file_text: str | None, file_name: str = "--config"
-    ) -> "GatewayConfig":
-        """Resolve and validate all settings. ``argv_values`` is keyed by setting name. Raises ConfigError."""
-        values = Values(resolve(GATEWAY_SETTINGS, argv_values, environ, file_text, file_name))
-        keys = ("http", "grpc", "ops") if values.text("grpc") else ("http", "ops")
-        listeners = dict(zip(keys, parse_listeners(values, keys), strict=True))
-        ops = listeners.pop("ops")
-        workers = values.get("workers", int_between(1, MAX_WORKERS))
-        if ops.port and ops.port + workers > 65536:
-            values.reject("ops", f"{workers} workers need ports up to {ops.port + workers - 1}; the maximum is 65535")
-        for key, address in listeners.items():
-            if ops.port < address.port < ops.port + workers and address.host == ops.host:
-                last_port = ops.port + workers - 1
-                values.reject("ops", f"{workers} workers need ports up to {last_port}, which overlaps {key}")
-        target = values.get("target", _parse_target)
-        if (grpc := listeners.get("grpc")) is not None and str(grpc) in target:
-            values.reject("grpc", f"{grpc} is also a target; choose an address that no node uses")
-        return GatewayConfig(
-            target=target,
-            token=_parse_token(values),
-            workers=workers,
-            http=listeners["http"],
-            grpc=grpc,
-            ops=ops,
-            public_url=values.get("public-url", parse_url),
-            origins=values.get("cors-origins", parse_origins),
-            has_console=values.get("console", parse_switch),
-            cache_all_pages=values.get("cache-all-pages", parse_switch),
-            auth_file=values.text("auth-file") or None,
-            tls=parse_tls(values, "tls.cert", "tls.key", "tls.client-ca"),
-            target_ca=values.text("target-ca") or None,
-            traces=values.get("traces", parse_switch),
-            log=parse_log_config(values),
-            limits=parse_limits(values),
-            proxy=ProxyConfig.from_values(values),
-            warnings=(*unknown_env_warnings(environ), *cors_warnings(values)),
-        )
 
 
 def _parse_target(text: str) -> tuple[str, ...]:
@@ -116,9 +27,67 @@ def _parse_target(text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(targets))
 
 
-def _parse_token(values: Values) -> str | None:
-    """Return the validated token. Error messages never include it."""
-    text = values.raw_values["token"].text
+def _parse_token(text: str) -> str | None:
     if not re.fullmatch(r"[!-~]*", text):
-        values.reject("token", "must be printable ASCII without spaces; check for a trailing newline")
+        raise ValueError("must be printable ASCII without spaces; check for a trailing newline")
     return text or None
+
+
+_TARGETS = ValueType("HOST:GRPC,...", _parse_target, "list")
+_TOKEN = ValueType("TOKEN", _parse_token, is_secret=True)
+_OPTIONAL_ADDRESS = optional(ADDRESS.metavar, ADDRESS.parse)
+
+
+@dataclass(frozen=True, slots=True)
+class _GatewayLimitSettings(LimitSettings):
+    memory_budget: int = LIMITS.flag(
+        "memory-budget",
+        SIZE,
+        "256MiB",
+        "memory for in-flight requests and cached pages; the process needs about 90 MiB more",
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayConfig(ServerConfig):
+    """A gateway's configuration. A setting that a node also has means the same on both."""
+
+    target: tuple[str, ...] = GATEWAY.flag(
+        "target", _TARGETS, "127.0.0.1:4438", "--grpc addresses of nodes; one is enough, but list several for failover"
+    )
+    token: str | None = GATEWAY.setting(
+        "token", _TOKEN, "", "token sent to the nodes; if unset, one is signed with the auth-file's key"
+    )
+    target_ca: str | None = GATEWAY.setting(
+        "target-ca", FILE, "", "CA for verifying the nodes at --target; enables TLS to them"
+    )
+    workers: int = GATEWAY.flag(
+        "workers",
+        int_between(1, MAX_WORKERS),
+        "1",
+        "number of processes sharing --http and --grpc; they use consecutive ports from --ops",
+    )
+    http: Address = LISTEN.flag("http", ADDRESS, "127.0.0.1:4537", HTTP_HELP)
+    grpc: Address | None = LISTEN.flag(
+        "grpc", _OPTIONAL_ADDRESS, "", "listen address for the SDK, such as 127.0.0.1:4538; off if unset"
+    )
+    ops: Address = LISTEN.flag("ops", ADDRESS, "127.0.0.1:4540", OPS_HELP)
+    limits: Limits = section(_GatewayLimitSettings, LimitSettings.to_limits)
+
+    @property
+    def client_listeners(self) -> dict[str, Address]:
+        """The listen addresses that the workers share, by key."""
+        return {"http": self.http} if self.grpc is None else {"http": self.http, "grpc": self.grpc}
+
+    def _validate(self) -> Self:
+        config = self._validate_listeners(self.client_listeners | {"ops": self.ops})
+        last_port = self.ops.port + self.workers - 1
+        ports_needed = f"{self.workers} workers need ports up to {last_port}"
+        if self.ops.port and last_port > 65535:
+            self.values.reject("ops", f"{ports_needed}; the maximum is 65535")
+        for key, address in self.client_listeners.items():
+            if self.ops.port < address.port <= last_port and address.host == self.ops.host:
+                self.values.reject("ops", f"{ports_needed}, which overlaps {key}")
+        if self.grpc is not None and str(self.grpc) in self.target:
+            self.values.reject("grpc", f"{self.grpc} is also a target; choose an address that no node uses")
+        return config

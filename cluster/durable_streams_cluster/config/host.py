@@ -10,7 +10,6 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import MIB, MIN_CONNECTIONS, MemoryShares
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.config.sources import Values
 
 SHARD_PORT_STRIDE = 200
 """The distance between the ports of consecutive shards. It clears the ports of ``cluster up`` and of a gateway."""
@@ -35,8 +34,7 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
     Raises:
         ConfigError: The ports of the host's shards are invalid or overlap, or its memory budget is too small.
     """
-    values = Values({value.key: value for value in host.raw_values})
-    _check_ports(host, values)
+    _check_ports(host)
     listen, limits = host.listen, host.limits
     ports = shard_ports(listen.peer.port, listen.ops.port, shard)
 
@@ -49,7 +47,7 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
         or tuple(member.peer for member in host.initial_cluster)
         or (*host.join, Address(host.advertise, listen.peer.port))
     )
-    config = host.override(
+    values = host.values.override(
         {
             "shard": shard,
             "data-dir": data_dir,
@@ -57,12 +55,13 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
             "initial-cluster": ",".join(f"{member.node}={shard_peer(member.peer)}" for member in host.initial_cluster),
             "join": ",".join(str(shard_peer(seed)) for seed in host.join),
             "directory": ",".join(map(str, directory)) if shard else "",
-            "memory-budget": _divide_memory(host, values),
+            "memory-budget": _divide_memory(host),
             "max-connections": max(limits.max_connections // host.shards, MIN_CONNECTIONS),
             "max-unauthenticated-connections": -(-limits.max_unauthenticated_connections // host.shards),
         },
         f"derived for shard {shard} of {host.shards}",
     )
+    config = Config.from_values(values)
     return replace(
         config,
         listen=replace(config.listen, shared_grpc=listen.grpc),
@@ -71,31 +70,31 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
     )
 
 
-def _check_ports(host: Config, values: Values) -> None:
-    listen = host.listen
+def _check_ports(host: Config) -> None:
+    listen, reject = host.listen, host.values.reject
     if not listen.peer.port:
-        values.reject("peer", "port 0 cannot be used with --shards, because the shards' ports derive from it")
+        reject("peer", "port 0 cannot be used with --shards, because the shards' ports derive from it")
     users = {listen.http: "--http", listen.grpc: "--grpc"}
     for shard in range(host.shards):
         for name, port in shard_ports(listen.peer.port, listen.ops.port, shard).items():
             address, user = replace(getattr(listen, name), port=port), f"the {name} listener of shard {shard}"
             key = "ops" if name == "ops" else "peer"
             if port > _MAX_PORT:
-                values.reject(key, f"{user} would use port {port}, but the maximum is {_MAX_PORT}; choose a lower port")
+                reject(key, f"{user} would use port {port}, but the maximum is {_MAX_PORT}; choose a lower port")
             if port and users.setdefault(address, user) != user:
-                values.reject(key, f"{user} would use {address}, which {users[address]} uses; choose another port")
+                reject(key, f"{user} would use {address}, which {users[address]} uses; choose another port")
     for seed in (*(member.peer for member in host.initial_cluster), *host.join):
         if max(shard_ports(seed.port, 0, host.shards - 1).values()) > _MAX_PORT:
             raise ConfigError(f"the peer port of {seed} is too high for {host.shards} shards; check that address")
 
 
-def _divide_memory(host: Config, values: Values) -> int:
+def _divide_memory(host: Config) -> int:
     """Return the memory budget of each shard, in bytes. The default budget grows if its shares would be too small."""
     share = host.limits.memory_budget // host.shards
     minimum = MemoryShares.min_budget(host.limits.max_append_bytes)
-    if share < minimum and values.raw_values["memory-budget"].source != "default":
+    if share < minimum and host.values.source("memory-budget") != "default":
         required_mib = -(-minimum * host.shards // MIB)
-        values.reject(
+        host.values.reject(
             "memory-budget",
             f"{host.shards} shards divide this budget, and each needs {minimum} bytes; raise it to {required_mib}MiB, "
             "or lower --max-append-bytes",

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
 from durable_streams_cluster.common.limits import MAX_TTL_S, RESERVED_PREFIX, Limits
-from durable_streams_cluster.config.schema import parse_duration
+from durable_streams_cluster.config.value_types import parse_duration
 from durable_streams_common.parsing import parse_size
 
 MAX_CACHED_PATHS = 10_000
@@ -155,9 +155,11 @@ def format_policies(tables: Mapping[str, Mapping[str, object]]) -> str:
                 raise ValueError(
                     f"{prefix!r}: {rule}: {value!r} contains {separator[0]!r}; use one value without spaces"
                 )
-    return ", ".join(
-        " ".join([prefix, *(f"{rule}={value}" for rule, value in rules.items())]) for prefix, rules in tables.items()
-    )
+    return ", ".join(" ".join([prefix, *map(_format_rule, rules, rules.values())]) for prefix, rules in tables.items())
+
+
+def _format_rule(rule: str, value: object) -> str:
+    return f"{rule}={('on' if value else 'off') if isinstance(value, bool) else value}"
 
 
 def _parse_prefix(raw_prefix: str) -> str:

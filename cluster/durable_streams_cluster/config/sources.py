@@ -1,282 +1,208 @@
-"""Merging of flags, environment variables and the TOML file into one raw value per setting.
+"""Merging of flags, environment variables and the TOML file into one value per setting, and parsing of the values.
 
 In order of precedence, a value comes from a flag (``--long-poll-timeout``), the environment
-(``DURABLE_STREAMS_LONG_POLL_TIMEOUT``), the TOML file (``long-poll-timeout``) or the default. This module does no I/O;
-the caller passes in all three sources.
+(``DURABLE_STREAMS_LONG_POLL_TIMEOUT``), the TOML file (``long-poll-timeout``) or the default. A TOML value is checked
+for its type and converted to text, so that one parser serves every source. This module does no I/O; the caller passes
+in all three sources.
 """
 
-import difflib
 import json
-import re
 import tomllib
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import NoReturn, TypeVar
-from urllib.parse import urlsplit
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any, NoReturn, TypeVar
 
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.prefix_policies import format_policies
-from durable_streams_cluster.config.schema import (
-    CLIENT_ENV,
-    ENV_PREFIX,
-    GATEWAY_SETTINGS,
-    SETTINGS,
-    Setting,
-    is_service_link,
-    reject_unknown_key,
-)
-from durable_streams_common.parsing import parse_host
+from durable_streams_cluster.config.schema import Setting, reject_unknown_key
+from durable_streams_cluster.config.value_types import split_list
 
 T = TypeVar("T")
+
+_EXPECTED_TYPES = {
+    "text": "a string like {example}",
+    "switch": "true or false, without quotes",
+    "integer": "an integer",
+    "duration": 'a string with a unit, like "30s"',
+    "size": 'an integer number of bytes or a string like "16MiB"',
+    "list": "an array of strings or a comma-separated string",
+    "rules": 'tables of rules, like [{key}."logs/"]',
+}
 
 
 @dataclass(frozen=True, slots=True)
 class SettingValue:
     """A setting's unparsed text and its source, such as ``flag --http``."""
 
-    key: str
     text: str
     source: str
 
 
+class Values:
+    """The unparsed value of every setting of a command. Errors name the setting and its source."""
+
+    def __init__(self, settings: Mapping[str, Setting], values: Mapping[str, SettingValue]) -> None:
+        """Combine the ``settings`` with their ``values``, both by key. A setting without a value gets its default."""
+        self._settings = settings
+        self._values = {key: values.get(key, SettingValue(item.default, "default")) for key, item in settings.items()}
+
+    def source(self, key: str) -> str:
+        """Return the source of a setting's value."""
+        return self._values[key].source
+
+    def override(self, values: Mapping[str, object], source: str) -> "Values":
+        """Return a copy with new ``values``, by key. ``str`` converts them to text."""
+        overrides = {key: SettingValue(str(value), source) for key, value in values.items()}
+        return Values(self._settings, self._values | overrides)
+
+    def get(self, key: str) -> Any:
+        """Parse one setting. Raises ConfigError."""
+        text, value_type = self._values[key].text, self._settings[key].type
+        if not text.isprintable() and not value_type.is_secret:
+            self.reject(key, f"{text!r} has control characters")
+        try:
+            return value_type.parse(text)
+        except ValueError as error:
+            self.reject(key, str(error))
+
+    def build(self, struct: type[T], **other_fields: object) -> T:
+        """Parse the settings and sections that a dataclass declares, and return an instance. Raises ConfigError."""
+        parsed = {}
+        for attribute in fields(struct):  # type: ignore[arg-type]
+            if declared := attribute.metadata.get("setting"):
+                parsed[attribute.name] = self.get(declared.key)
+            elif inner := attribute.metadata.get("section"):
+                value, convert = self.build(inner), attribute.metadata["convert"]
+                parsed[attribute.name] = value if convert is None else convert(value, self)
+        return struct(**parsed, **other_fields)
+
+    def reject(self, key: str, rule: str) -> NoReturn:
+        """Raise ConfigError for a setting that violates ``rule``."""
+        raise ConfigError(f"{key} ({self.source(key)}): {rule}")
+
+    def to_toml(self) -> str:
+        """Format the settings as TOML that :func:`resolve` accepts, with each source in a comment."""
+        tables: dict[str, list[tuple[str, str]]] = {"": []}
+        for key, value in self._values.items():
+            table, _, name = key.rpartition(".")
+            rows = tables.setdefault(table, [("", ""), (f"[{table}]", "")])
+            if not value.text:
+                rows.append((f"# {name} is not set", ""))
+            elif self._settings[key].type.is_secret:
+                rows.append((f"# {name} is set (redacted)", value.source))
+            else:
+                rows.append((f"{name} = {json.dumps(self._to_native(key), ensure_ascii=False)}", value.source))
+        rows = [row for table_rows in tables.values() for row in table_rows]
+        width = min(48, max(len(left) for left, _ in rows))
+        return "".join(f"{left:<{width}}  # {right}\n" if right else f"{left}\n" for left, right in rows)
+
+    def _to_native(self, key: str) -> object:
+        """Return a setting's value as the TOML type of its kind."""
+        text, kind = self._values[key].text, self._settings[key].type.kind
+        if kind in ("switch", "integer"):
+            return self.get(key)
+        return split_list(text) if kind == "list" else text
+
+
 def resolve(
-    settings: Sequence[Setting],
+    settings: Mapping[str, Setting],
     argv_values: Mapping[str, str],
     environ: Mapping[str, str],
     file_text: str | None,
     file_name: str,
-) -> dict[str, SettingValue]:
-    """Return the unparsed value of every setting, taken from the source with the highest precedence.
+) -> Values:
+    """Return the value of every setting, taken from the source with the highest precedence.
 
     Args:
-        settings: The settings to resolve.
-        argv_values: Flag values, keyed by setting name (``data-dir``).
+        settings: The settings to resolve, by key.
+        argv_values: Flag values, by key (``data-dir``).
         environ: The process environment. Unrelated variables are ignored.
         file_text: Content of the TOML file, or None if there is no file.
         file_name: Name of the file, for error messages.
 
     Raises:
-        ConfigError: A flag or file key is unknown, or the file is not valid TOML.
+        ConfigError: A flag or file key is unknown, the file is not valid TOML, or a value in it has the wrong type.
     """
-    by_key = {setting.key: setting for setting in settings}
-    for key in argv_values:
-        if key not in by_key:
-            reject_unknown_key(key, f"flag --{key}", by_key)
-    from_file = {} if file_text is None else _read_file(file_text, file_name, by_key)
-    values: dict[str, SettingValue] = {}
-    for setting in settings:
-        key, env = setting.key, setting.env
-        if key in argv_values:
-            values[key] = SettingValue(key, argv_values[key], f"flag --{key}")
-        elif environ.get(env):  # Empty means unset: charts and Compose files cannot omit a variable.
-            values[key] = SettingValue(key, environ[env], f"environment {env}")
-        elif key in from_file:
-            values[key] = SettingValue(key, from_file[key], f"file {file_name}")
-        else:
-            values[key] = SettingValue(key, setting.default, "default")
-    return values
+    source = f"file {file_name}"
+    document = _read_toml(file_text or "", source, settings)
+    values = {key: _from_native(settings, key, value, source) for key, value in document.items()}
+    for key, declared in settings.items():
+        if environ.get(declared.env):  # Empty means unset: charts and Compose files cannot omit a variable.
+            values[key] = SettingValue(environ[declared.env], f"environment {declared.env}")
+    for key, text in argv_values.items():
+        if key not in settings:
+            reject_unknown_key(key, f"flag --{key}", settings)
+        values[key] = SettingValue(text, f"flag --{key}")
+    return Values(settings, values)
 
 
-def resolve_arguments(settings: Sequence[Setting], arguments: Mapping[str, object]) -> dict[str, SettingValue]:
-    """Return the unparsed value of every setting from Python arguments, typed as in the TOML file.
+def resolve_arguments(settings: Mapping[str, Setting], arguments: Mapping[str, object]) -> Values:
+    """Return the value of every setting from Python arguments, which are keyed and typed as in the TOML file.
 
     Raises:
-        ConfigError: An argument has the wrong type.
+        ConfigError: An argument is unknown or has the wrong type.
     """
-    values: dict[str, SettingValue] = {}
-    for setting in settings:
-        values[setting.key] = SettingValue(setting.key, setting.default, "default")
-        if setting.key in arguments:
-            source = f"argument {setting.key.replace('-', '_')}"
-            values[setting.key] = SettingValue(setting.key, _to_text(setting, arguments[setting.key], source), source)
-    return values
+    values = {
+        key: _from_native(settings, key, value, f"argument {key.replace('-', '_')}") for key, value in arguments.items()
+    }
+    return Values(settings, values)
 
 
-def to_toml(values: Iterable[SettingValue], by_key: Mapping[str, Setting]) -> str:
-    """Format the effective settings as TOML that ``resolve`` accepts, with each source in a comment."""
-    rows: list[tuple[str, str]] = []
-    table = ""
-    for value in values:
-        section, _, name = value.key.rpartition(".")
-        if section != table:
-            rows += [("", ""), (f"[{section}]", "")]
-            table = section
-        text = value.text
-        if text and by_key[value.key].kind == "secret":
-            rows.append((f"# {name} is set (redacted)", value.source))
-            continue
-        switch = by_key[value.key].kind == "switch"
-        quoted = str(parse_switch(text)).lower() if switch else json.dumps(text, ensure_ascii=False)
-        rows.append((f"{name} = {quoted}" if text else f"# {name} is not set", "" if not text else value.source))
-    width = min(48, max(len(left) for left, _ in rows))
-    return "".join(f"{left:<{width}}  # {right}\n" if right else f"{left}\n" for left, right in rows)
-
-
-def _read_file(text: str, name: str, by_key: Mapping[str, Setting]) -> dict[str, str]:
-    """Return the file's settings as text, so that one parser serves every source. Unknown keys are errors."""
+def _read_toml(text: str, source: str, settings: Mapping[str, Setting]) -> dict[str, object]:
+    """Return the file's values by dotted key."""
     try:
         document = tomllib.loads(text)
     except ValueError as error:  # Covers TOMLDecodeError, and integers with thousands of digits.
-        raise ConfigError(f"file {name}: invalid TOML: {error}") from error
+        raise ConfigError(f"{source}: invalid TOML: {error}") from error
     except RecursionError as error:
-        raise ConfigError(f"file {name}: invalid TOML: nested too deeply") from error
+        raise ConfigError(f"{source}: invalid TOML: nested too deeply") from error
     flat: dict[str, object] = {}
     for key, value in document.items():
-        if isinstance(value, dict) and not (key in by_key and by_key[key].kind == "rules"):
+        if isinstance(value, dict) and key not in settings:
             flat |= {f"{key}.{inner}": inner_value for inner, inner_value in value.items()}
         else:
             flat[key] = value
-    values: dict[str, str] = {}
-    for key, value in flat.items():
-        if key not in by_key:
-            reject_unknown_key(key, f"file {name}", by_key)
-        values[key] = _to_text(by_key[key], value, f"file {name}")
-    return values
+    return flat
 
 
-def _to_text(setting: Setting, value: object, source: str) -> str:
-    """Convert a TOML value to the text form that the parsers read. Raises ConfigError if its type is wrong."""
-    match setting.kind, value:
+def _from_native(settings: Mapping[str, Setting], key: str, value: object, source: str) -> SettingValue:
+    """Convert a TOML value to text. Raises ConfigError if the key is unknown or the value has the wrong type."""
+    if key not in settings:
+        reject_unknown_key(key, source, settings)
+    declared = settings[key]
+    match declared.type.kind, value:
         case "switch", bool():
-            return "true" if value else "false"
-        case "size", int() if _is_string_or_int64(value):
-            return str(value)
+            return SettingValue(str(value), source)
+        case kind, str() if kind != "switch":
+            return SettingValue(value, source)
+        case (("integer" | "size"), int()) if not isinstance(value, bool) and _is_string_or_int64(value):
+            return SettingValue(str(value), source)
+        case "list", list() | tuple() if all(isinstance(item, str) for item in value):
+            return SettingValue(",".join(value), source)
         case "rules", dict() if all(
             isinstance(rules, dict) and all(map(_is_string_or_int64, rules.values())) for rules in value.values()
         ):
-            # Convert [prefixes."logs/"] tables to the text form used in the environment.
             try:
-                return format_policies(value)
+                return SettingValue(format_policies(value), source)
             except ValueError as error:
-                raise ConfigError(f"{setting.key} ({source}): {error}") from None
-        case (("list" | "secret"), list()) if all(isinstance(item, str) for item in value):
-            return ",".join(value)
-        case (("text" | "list" | "duration" | "size" | "rules" | "secret"), str()):
-            return value
+                raise ConfigError(f"{key} ({source}): {error}") from None
         case _:
-            pass
-    expected = {
-        "switch": "true or false",
-        "list": "a string or an array of strings",
-        "size": 'a string like "16MiB"',
-        "rules": f'tables like [{setting.key}."logs/"]',
-    }
-    actual = "a value of another type" if setting.kind == "secret" else _format_value(value)
-    raise ConfigError(f"{source}: {setting.key} must be {expected.get(setting.kind, 'a string')}, not {actual}")
+            example = json.dumps(declared.default or declared.type.metavar)
+            expected = _EXPECTED_TYPES[declared.type.kind].format(key=key, example=example)
+            actual = "a value of another type" if declared.type.is_secret else _format_value(value)
+            raise ConfigError(f"{key} ({source}): must be {expected}, not {actual}")
 
 
 def _is_string_or_int64(value: object) -> bool:
     """Return whether the value is a string or a 64-bit integer. TOML allows no larger ones, but tomllib does."""
-    return isinstance(value, str) or (isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**63)
+    return isinstance(value, str) or (isinstance(value, int) and abs(value) < 2**63)
 
 
 def _format_value(value: object) -> str:
     """Format a value for an error message, truncating it if it is long."""
     try:
-        text = repr(value)
+        text = str(value).lower() if isinstance(value, bool) else repr(value)
     except (ValueError, RecursionError):
         return "<unprintable value>"
-    return text if len(text) <= 200 else f"{text[:200]}…"
-
-
-def unknown_env_warnings(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Return one warning that lists unknown ``DURABLE_STREAMS_*`` variables, if there are any.
-
-    They are not errors, because other software may share the prefix.
-    """
-    valid_names = [*(setting.env for setting in (*SETTINGS, *GATEWAY_SETTINGS)), *CLIENT_ENV]
-    unknown = [
-        name
-        for name, value in environ.items()
-        if name.startswith(ENV_PREFIX) and name not in valid_names and not is_service_link(name, value)
-    ]
-    if not unknown:
-        return ()
-    hints = []
-    for name in sorted(unknown):
-        # Compare without the common prefix, which would make all names look similar.
-        matches = difflib.get_close_matches(
-            name[len(ENV_PREFIX) :], [other[len(ENV_PREFIX) :] for other in valid_names], n=1
-        )
-        hints.append(f"{name} (did you mean {ENV_PREFIX}{matches[0]}?)" if matches else name)
-    return ("ignored unknown environment variables: " + ", ".join(hints),)
-
-
-class Values:
-    """Typed access to the resolved settings. Errors name the setting and its source."""
-
-    def __init__(self, raw_values: Mapping[str, SettingValue]) -> None:
-        self.raw_values = raw_values
-
-    def get(self, key: str, parse: Callable[[str], T]) -> T:
-        """Parse a setting. Raises ConfigError if ``parse`` raises ValueError."""
-        try:
-            return parse(self.text(key))
-        except ValueError as error:
-            self.reject(key, str(error))
-
-    def text(self, key: str) -> str:
-        """Return a setting's unparsed text. Raises ConfigError if it contains control characters."""
-        text = self.raw_values[key].text
-        if not text.isprintable():
-            self.reject(key, f"{text!r} has control characters")
-        return text
-
-    def has(self, key: str) -> bool:
-        """Return whether the setting exists and is not empty."""
-        return key in self.raw_values and bool(self.text(key))
-
-    def reject(self, key: str, rule: str) -> NoReturn:
-        """Raise ConfigError for a setting that violates ``rule``."""
-        raise ConfigError(f"{key} ({self.raw_values[key].source}): {rule}")
-
-
-def parse_switch(text: str) -> bool:
-    """Parse a boolean: true/false, 1/0, yes/no or on/off. Raises ValueError."""
-    if text.lower() in ("true", "1", "yes", "on"):
-        return True
-    if text.lower() in ("false", "0", "no", "off"):
-        return False
-    raise ValueError(f"{text!r} is not true or false")
-
-
-def one_of(*names: str) -> Callable[[str], str]:
-    """Return a case-insensitive parser that accepts only ``names`` and raises ValueError otherwise."""
-
-    def parse(text: str) -> str:
-        if text.lower() not in names:
-            raise ValueError(f"{text!r} is not one of {', '.join(names)}")
-        return text.lower()
-
-    return parse
-
-
-def int_between(minimum: int, maximum: int) -> Callable[[str], int]:
-    """Return a parser that accepts integers in the inclusive range and raises ValueError otherwise."""
-
-    def parse(text: str) -> int:
-        if not re.fullmatch(r"[0-9]{1,9}", text) or not minimum <= int(text) <= maximum:
-            raise ValueError(f"{text!r} is not a number from {minimum} to {maximum}")
-        return int(text)
-
-    return parse
-
-
-def split_list(text: str) -> list[str]:
-    """Split a comma-separated list and strip whitespace from the items."""
-    return [item.strip() for item in text.split(",")] if text.strip() else []
-
-
-def parse_url(text: str) -> str | None:
-    """Parse ``http(s)://HOST[:PORT][/PATH]`` and strip trailing slashes. Return None if empty. Raises ValueError."""
-    if not text:
-        return None
-    if not re.fullmatch(r"[!-~]+", text) or set(text) & set('"<>\\^`{|}'):
-        # The URL ends up in Location headers.
-        raise ValueError(f"{text!r} has a character that must be percent-encoded")
-    url = urlsplit(text)
-    if url.scheme not in ("http", "https") or not url.hostname or url.query or url.fragment or "@" in url.netloc:
-        raise ValueError(f"{text!r} is not http(s)://HOST[:PORT][/PATH]")
-    parse_host(url.hostname)
-    url.port  # noqa: B018  # Raises ValueError if the port is invalid.
-    return text.rstrip("/")
+    text = text if len(text) <= 200 else f"{text[:200]}…"
+    return f"the table {text}" if isinstance(value, dict) else text

@@ -20,7 +20,7 @@ from durable_streams_client.types import AsgiApp, Token
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, Unavailable
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.config.schema import BY_KEY, SETTINGS, Address, reject_unknown_key
+from durable_streams_cluster.config.schema import Address, reject_unknown_key
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S
 from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from durable_streams_cluster.server import open_store
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 
 SUPPORTED_SETTINGS = (
     *("node", "auth-file", "allow-unauthenticated", "cors-origins", "console", "traces"),
-    *(setting.key for setting in SETTINGS if setting.group == "limits"),
+    *(setting.key for setting in Config.settings().values() if setting.group == "limits"),
 )
 """The settings that an embedded node accepts. The others configure listeners, a cluster or a process."""
 NO_LISTENER = "127.0.0.1:0"
@@ -347,7 +347,7 @@ def _to_setting_keys(settings: Mapping[str, object]) -> dict[str, object]:
     values = {}
     for name, value in settings.items():
         key = name.replace("_", "-")
-        if key not in BY_KEY:
+        if key not in Config.settings():
             reject_unknown_key(key, "EmbeddedNode", SUPPORTED_SETTINGS)
         if key not in SUPPORTED_SETTINGS:
             supported = ", ".join(SUPPORTED_SETTINGS)

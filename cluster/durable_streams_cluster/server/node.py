@@ -174,7 +174,7 @@ class Node:
             create_peers=partial(self._create_peer_endpoint, file) if file is not None else None,
             standalone_reason="an in-memory node (--in-memory) cannot have peers",
             diagnostics={
-                "settings.toml": config.to_toml,
+                "settings.toml": config.values.to_toml,
                 "ready.txt": lambda: verbose_report(self._core.readiness.checks),
                 "metrics.txt": lambda: self._metrics.render().decode(),
                 "log.txt": logs.recent_lines,

@@ -58,5 +58,15 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 
 {{/* Render a TOML config file. Chart-managed settings (.managed) override the user's (.config). */}}
 {{- define "ds.toml" -}}
-{{- mergeOverwrite (dict "log" (dict "format" "json")) (deepCopy .config) .managed | toToml | trim -}}
+{{- $config := mergeOverwrite (dict "log" (dict "format" "json")) (deepCopy .config) .managed -}}
+{{- include "ds.restoreIntegers" $config -}}
+{{- toToml $config | trim -}}
+{{- end -}}
+
+{{/* Convert the numbers in a dict to integers, in place. Helm reads 100 as a float, and toToml would write 100.0. */}}
+{{- define "ds.restoreIntegers" -}}
+{{- range $key, $value := . -}}
+{{- if kindIs "float64" $value }}{{ $_ := set $ $key (int64 $value) }}{{ end -}}
+{{- if kindIs "map" $value }}{{ include "ds.restoreIntegers" $value }}{{ end -}}
+{{- end -}}
 {{- end -}}

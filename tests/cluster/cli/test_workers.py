@@ -88,7 +88,7 @@ async def open_world(folder: Path, *kinds: str) -> AsyncIterator[World]:
         for pid in child_pids():
             kill(pid)
         # uvloop cannot close a loop that has an unreaped process.
-        await asyncio.gather(*(process.wait() for process in tuple(world.workers._processes.values())))
+        await asyncio.gather(*(process.wait() for process in tuple(world.workers._supervisor._processes.values())))
 
 
 @contextlib.asynccontextmanager

@@ -1,11 +1,14 @@
 """Gateway settings, including those shared with nodes."""
 
+from operator import attrgetter
+
 import pytest
 
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.config.environment import unknown_env_warnings
 from durable_streams_cluster.config.gateway import MAX_WORKERS, GatewayConfig
-from durable_streams_cluster.config.schema import GATEWAY_SETTINGS, SETTINGS
+from durable_streams_cluster.config.node import Config
 
 
 def load(file: str | None = None, environ: dict[str, str] | None = None, **flags: str) -> GatewayConfig:
@@ -33,21 +36,22 @@ def test_flag_environment_and_file_are_equivalent() -> None:
         "public-url": "http://a",
         "log.level": "debug",
     }
-    for setting in GATEWAY_SETTINGS:
-        text = overrides.get(setting.key) or texts.get(setting.kind) or setting.default
+    for setting in GatewayConfig.settings().values():
+        text = overrides.get(setting.key) or texts.get(setting.type.kind) or setting.default
         section, _, name = setting.key.rpartition(".")
-        quoted = text if setting.kind == "switch" else f'"{text}"'
+        quoted = text if setting.type.kind == "switch" else f'"{text}"'
         file = f"[{section}]\n{name} = {quoted}" if section else f"{name} = {quoted}"
         by_flag = GatewayConfig.load({setting.key: text}, {}, None)
         assert by_flag == load(environ={setting.env: text}) == load(file), setting.key
-        assert (by_flag != load()) == (text != setting.default and setting.key != "allow-unauthenticated"), setting.key
+        assert (by_flag != load()) == (text != setting.default), setting.key
 
 
 def test_shared_settings_match_node_definitions() -> None:
-    nodes = {setting.key: setting for setting in SETTINGS}
-    for setting in GATEWAY_SETTINGS:
+    syntax = attrgetter("type.kind", "type.metavar", "has_flag")
+    nodes = Config.settings()
+    for setting in GatewayConfig.settings().values():
         node = nodes.get(setting.key)
-        assert node is None or (node.kind, node.metavar, node.flag) == (setting.kind, setting.metavar, setting.flag)
+        assert node is None or syntax(node) == syntax(setting)
 
 
 def test_target_accepts_toml_array_or_comma_list() -> None:
@@ -56,14 +60,14 @@ def test_target_accepts_toml_array_or_comma_list() -> None:
 
 
 def test_source_precedence() -> None:
-    file, environ = 'workers = "2"', {"DURABLE_STREAMS_WORKERS": "3"}
+    file, environ = "workers = 2", {"DURABLE_STREAMS_WORKERS": "3"}
     assert [load(file).workers, load(file, environ).workers, load(file, environ, workers="4").workers] == [2, 3, 4]
     assert load(file, {"DURABLE_STREAMS_WORKERS": ""}).workers == 2
 
 
 def test_node_variables_cause_no_warning() -> None:
     environ = {"DURABLE_STREAMS_DATA_DIR": "/data", "DURABLE_STREAMS_CONFIG": "x", "DURABLE_STREAMS_WORKER": "3"}
-    (warning,) = load(environ=environ).warnings
+    (warning,) = unknown_env_warnings(environ)
     assert "DURABLE_STREAMS_WORKER (did you mean DURABLE_STREAMS_WORKERS?)" in warning
     assert "DATA_DIR" not in warning
 
@@ -137,6 +141,12 @@ def test_invalid_token_is_not_leaked_in_error(token: str) -> None:
         load(environ={"DURABLE_STREAMS_TOKEN": token})
     assert "cret" not in str(raised.value)
     assert load(environ={"DURABLE_STREAMS_TOKEN": "abc.DEF-123_~+/="}).token == "abc.DEF-123_~+/="
+
+
+def test_token_of_wrong_type_is_not_leaked_in_error() -> None:
+    with pytest.raises(ConfigError, match=r"token \(file gateway.toml\): must be a string") as raised:
+        load('token = ["secret"]')
+    assert "secret" not in str(raised.value)
 
 
 def test_rejects_node_config_file() -> None:

@@ -9,9 +9,11 @@ import pytest
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import BATCH_SLACK_BYTES, MAX_BATCH_BYTES, MAX_INFLIGHT_BYTES, MIB, Limits
+from durable_streams_cluster.config.environment import unknown_env_warnings
 from durable_streams_cluster.config.node import Config, Member
 from durable_streams_cluster.config.prefix_policies import parse_policies
-from durable_streams_cluster.config.schema import SETTINGS, Address, parse_address, parse_duration
+from durable_streams_cluster.config.schema import Address, parse_address
+from durable_streams_cluster.config.value_types import parse_duration
 from durable_streams_common.parsing import parse_size
 
 
@@ -19,10 +21,6 @@ def load(
     flags: Mapping[str, str] | None = None, environ: Mapping[str, str] | None = None, file: str | None = None
 ) -> Config:
     return Config.load(flags or {}, environ or {}, file, "node.toml")
-
-
-def source(config: Config, key: str) -> str:
-    return next(value.source for value in config.raw_values if value.key == key)
 
 
 def test_defaults() -> None:
@@ -57,17 +55,17 @@ def test_precedence(
     flags: dict[str, str], environ: dict[str, str], file: str | None, node: str, expected_source: str
 ) -> None:
     config = load(flags, environ, file)
-    assert (config.node, source(config, "node")) == (node, expected_source)
+    assert (config.node, config.values.source("node")) == (node, expected_source)
 
 
 def test_flag_environment_and_file_are_equivalent() -> None:
-    for setting in SETTINGS:
-        text = {"switch": "true", "duration": "7s", "size": "4MiB"}.get(setting.kind, setting.default)
+    for setting in Config.settings().values():
+        text = {"switch": "true", "duration": "7s", "size": "4MiB"}.get(setting.type.kind, setting.default)
         text = "1GiB" if setting.key == "memory-budget" else text
         if not text:
             continue
         section, _, name = setting.key.rpartition(".")
-        quoted = text if setting.kind == "switch" else f'"{text}"'
+        quoted = text if setting.type.kind == "switch" else f'"{text}"'
         file = f"[{section}]\n{name} = {quoted}" if section else f"{name} = {quoted}"
         loaded = [load({setting.key: text}), load({}, {setting.env: text}), load({}, {}, file)]
         first, *others = [(config.limits, config.listen, config.log, config.in_memory) for config in loaded]
@@ -84,11 +82,11 @@ def test_prefixes_accept_toml_tables_and_text() -> None:
         load({}, {}, f'prefixes = "{text}"'),
     ]
     assert [config.policies for config in configs] == [parse_policies(text)] * 4
-    assert load({}, {}, configs[2].to_toml()).policies == configs[2].policies
+    assert load({}, {}, configs[2].values.to_toml()).policies == configs[2].policies
 
 
 def test_env_names_do_not_collide_with_service_links() -> None:
-    for setting in SETTINGS:
+    for setting in Config.settings().values():
         assert not setting.env.endswith("_PORT")
         assert "_SERVICE_" not in setting.env
 
@@ -103,7 +101,6 @@ def test_env_names_do_not_collide_with_service_links() -> None:
         ({"zzz": "x"}, None, "flag --zzz: unknown setting 'zzz'"),
         ({}, 'data_dir = "x"', "file node.toml: unknown setting 'data_dir'; did you mean 'data-dir'?"),
         ({}, "[log]\nfromat = 'json'", "file node.toml: unknown setting 'log.fromat'; did you mean 'log.format'?"),
-        ({}, "[http]\nport = 1", "file node.toml: unknown setting 'http.port'"),
         ({}, "log = 'json'", "file node.toml: unknown setting 'log'"),
         ({}, "port = 1", "file node.toml: unknown setting 'port'"),
     ],
@@ -114,10 +111,8 @@ def test_unknown_flags_and_keys_are_errors(flags: dict[str, str], file: str | No
 
 
 def test_unknown_environment_gives_one_warning() -> None:
-    config = load(
-        {}, {"DURABLE_STREAMS_HTPP": "1", "DURABLE_STREAMS_ZZZZZZZZ": "2", "HOME": "/", "DURABLE_STREAMS_TOKEN": "s"}
-    )
-    assert config.warnings == (
+    environ = {"DURABLE_STREAMS_HTPP": "1", "DURABLE_STREAMS_ZZZZZZZZ": "2", "HOME": "/", "DURABLE_STREAMS_TOKEN": "s"}
+    assert unknown_env_warnings(environ) == (
         "ignored unknown environment variables: DURABLE_STREAMS_HTPP (did you mean DURABLE_STREAMS_HTTP?), "
         "DURABLE_STREAMS_ZZZZZZZZ",
     )
@@ -136,12 +131,12 @@ def test_ignores_kubernetes_service_links(service: str) -> None:
         f"{name}_PORT_4437_TCP_PORT": "4437",
         f"{name}_PORT_4437_TCP_ADDR": "10.0.0.1",
     }
-    config = load({}, links)
-    assert config == load()
+    assert load({}, links) == load()
+    assert unknown_env_warnings(links) == ()
 
 
 def test_warns_about_user_set_port_variable() -> None:
-    (warning,) = load({}, {"DURABLE_STREAMS_PORT": "8080"}).warnings
+    (warning,) = unknown_env_warnings({"DURABLE_STREAMS_PORT": "8080"})
     assert "DURABLE_STREAMS_PORT" in warning
 
 
@@ -241,6 +236,7 @@ def test_classifies_loopback_and_wildcard_addresses(host: str, loopback: bool, w
 
 # --- Validation. Every error names the setting and its source.
 
+SIZE_TYPES = 'an integer number of bytes or a string like "16MiB"'
 UNAUTHENTICATED = {"allow-unauthenticated": "true"}
 
 
@@ -318,34 +314,63 @@ def test_rejects_invalid_settings(flags: dict[str, str], message: str) -> None:
 @pytest.mark.parametrize(
     ("file", "message"),
     [
-        ("http = 4437", "file node.toml: http must be a string, not 4437"),
-        ("in-memory = 'yes'", "file node.toml: in-memory must be true or false, not 'yes'"),
-        ("long-poll-timeout = 30", "file node.toml: long-poll-timeout must be a string, not 30"),
-        ("max-append-bytes = true", 'file node.toml: max-append-bytes must be a string like "16MiB", not True'),
-        ("[prefixes]\na = 1", "file node.toml: prefixes must be tables like [prefixes.\"logs/\"], not {'a': 1}"),
+        ("http = 4437", 'http (file node.toml): must be a string like "127.0.0.1:4437", not 4437'),
+        ("[http]\nport = 1", 'http (file node.toml): must be a string like "127.0.0.1:4437", not the table {'),
+        ("in-memory = 'yes'", "in-memory (file node.toml): must be true or false, without quotes, not 'yes'"),
+        ("shards = true", "shards (file node.toml): must be an integer, not true"),
+        ("shards = 4.5", "shards (file node.toml): must be an integer, not 4.5"),
+        ("shards = [4]", "shards (file node.toml): must be an integer, not [4]"),
+        ("[shards]", "shards (file node.toml): must be an integer, not the table {}"),
+        ("shards = -1", "shards (file node.toml): '-1' is not a number from 1 to 256"),
+        ("sse-lifetime = 30", 'sse-lifetime (file node.toml): must be a string with a unit, like "30s", not 30'),
+        ("max-append-bytes = true", f"max-append-bytes (file node.toml): must be {SIZE_TYPES}, not true"),
+        ("[prefixes]\na = 1", 'prefixes (file node.toml): must be tables of rules, like [prefixes."logs/"], not the'),
+        ("prefixes.a.ttl = true", "prefixes (file node.toml): 'a': ttl: 'on' is not a duration"),
         ("prefixes.a.ttl = 'x'", "prefixes (file node.toml): 'a': ttl: 'x' is not a duration"),
         ("prefixes.' a'.ttl = '1s'", "prefixes (file node.toml): ' a' contains ' '; percent-encode it as %20"),
         ("prefixes.''.ttl = '1s'", "prefixes (file node.toml): prefix must not be empty; use * to match every path"),
         ("prefixes.'a%2'.ttl = '1s'", "prefixes (file node.toml): 'a%2' has a '%' that is not followed by two"),
-        ("join = [1]", "file node.toml: join must be a string or an array of strings, not [1]"),
+        ("join = [1]", "join (file node.toml): must be an array of strings or a comma-separated string, not [1]"),
         ("node = ", "file node.toml: invalid TOML: "),
         ("node = 'a'\nnode = 'b'", "file node.toml: invalid TOML: "),
         ("join = " + "[" * 2_000, "file node.toml: invalid TOML: nested too deeply"),
         ("max-append-bytes = " + "9" * 5_000, "file node.toml: invalid TOML: Exceeds the limit"),
         (
             "max-append-bytes = 0x" + "f" * 5_000,
-            'file node.toml: max-append-bytes must be a string like "16MiB", not <unprintable value>',
+            f"max-append-bytes (file node.toml): must be {SIZE_TYPES}, not <unprintable value>",
         ),
-        ("log.format" + ".a" * 3_000 + " = 1", "file node.toml: "),  # Newer Pythons fail in the TOML parser.
-        ("http = [" + "1," * 3_000 + "]", "file node.toml: http must be a string, not [1, 1,"),
-        ("[prefixes.'a/']\nttl = 0x" + "f" * 5_000, "file node.toml: prefixes must be tables"),
-        ("[prefixes.'a/']\nttl.a = 1", "file node.toml: prefixes must be tables"),
+        ("http = [" + "1," * 3_000 + "]", 'http (file node.toml): must be a string like "127.0.0.1:4437", not [1, 1,'),
+        ("[prefixes.'a/']\nttl = 0x" + "f" * 5_000, "prefixes (file node.toml): must be tables"),
+        ("[prefixes.'a/']\nttl.a = 1", "prefixes (file node.toml): must be tables"),
     ],
 )
 def test_rejects_invalid_file_values(file: str, message: str) -> None:
     with pytest.raises(ConfigError, match="^" + re.escape(message)) as raised:
         load({}, {}, file)
     assert len(str(raised.value)) < 500, "the message must not repeat the whole file"
+
+
+def test_rejects_deeply_nested_file_value() -> None:
+    with pytest.raises(ConfigError, match=r"file node\.toml") as raised:  # Newer Pythons fail in the TOML parser.
+        load(file="log.format" + ".a" * 3_000 + " = 1")
+    assert len(str(raised.value)) < 500, "the message must not repeat the whole file"
+
+
+def test_file_accepts_native_values() -> None:
+    file = """
+        shards = 4
+        shard = 0
+        console = false
+        max-connections = 20_000
+        max-append-bytes = 1024
+        join = ["a:1", "b:2"]
+        proxy.max-requests = 7
+        prefixes."logs/" = { event-offsets = false, validate-state-events = true, max-bytes = 10 }
+    """
+    flags = {"shards": "4", "shard": "0", "console": "false", "max-connections": "20000", "max-append-bytes": "1KiB"}
+    flags |= {"join": "a:1,b:2", "proxy.max-requests": "7"}
+    flags |= {"prefixes": "logs/ event-offsets=off validate-state-events=on max-bytes=10"}
+    assert load(file=file) == load(flags) != load()
 
 
 def test_accepts_single_member_initial_cluster() -> None:
@@ -432,14 +457,14 @@ def test_effective_config_round_trips() -> None:
         {"DURABLE_STREAMS_IN_MEMORY": "1", "DURABLE_STREAMS_LOG_FORMAT": "json"},
         'public-url = "https://streams.example.com/base/"\ninitial-cluster = ["n1=a:1"]',
     )
-    reloaded = Config.load({}, {}, config.to_toml())
+    reloaded = Config.load({}, {}, config.values.to_toml())
     for name in ("data_dir", "in_memory", "listen", "advertise", "public_url", "initial_cluster", "log", "limits"):
         assert getattr(reloaded, name) == getattr(config, name), name
     assert config.public_url == "https://streams.example.com/base"
 
 
 def test_effective_config_lists_sources() -> None:
-    text = load({"http": "[::1]:1"}, {"DURABLE_STREAMS_NODE": "e"}, "in-memory = true").to_toml()
+    text = load({"http": "[::1]:1"}, {"DURABLE_STREAMS_NODE": "e"}, "in-memory = true").values.to_toml()
     rows = [re.sub("  +", "  ", row) for row in text.splitlines()]
     assert 'http = "[::1]:1"  # flag --http' in rows
     assert 'node = "e"  # environment DURABLE_STREAMS_NODE' in rows
@@ -447,31 +472,33 @@ def test_effective_config_lists_sources() -> None:
     assert 'ops = "127.0.0.1:4440"  # default' in rows
     assert 'advertise = "127.0.0.1"  # default: the host of --peer' in rows
     assert "# join is not set" in rows
+    assert "shards = 1  # default" in rows
+    assert 'cors-origins = ["*"]  # default' in rows
 
 
 # --- Settings passed from Python.
 
 
 def test_arguments_are_equivalent_to_file_values() -> None:
-    assert replace(Config.from_arguments({}), warnings=()) == load()
+    assert Config.from_arguments({}) == load()
     arguments = {"in-memory": True, "max-append-bytes": 2 * MIB, "sse-lifetime": "5s", "node": "e"}
     config = Config.from_arguments(arguments)
     file = 'in-memory = true\nmax-append-bytes = "2MiB"\nsse-lifetime = "5s"\nnode = "e"'
-    assert replace(config, raw_values=()) == replace(load(file=file), raw_values=())
-    assert source(config, "max-append-bytes") == "argument max_append_bytes"
-    assert source(config, "data-dir") == "default"
+    assert config == load(file=file)
+    assert config.values.source("max-append-bytes") == "argument max_append_bytes"
+    assert config.values.source("data-dir") == "default"
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"in-memory": 1}, "argument in_memory: in-memory must be true or false, not 1"),
+        ({"in-memory": 1}, "in-memory (argument in_memory): must be true or false, without quotes, not 1"),
         (
             {"yjs.compaction-threshold": "100"},
             "yjs.compaction-threshold (argument yjs.compaction_threshold): '100' is below the minimum",
         ),
         ({"max-append-bytes": "lots"}, "max-append-bytes (argument max_append_bytes): 'lots' is not a size"),
-        ({"node": None}, "argument node: node must be a string, not None"),
+        ({"node": None}, 'node (argument node): must be a string like "n1", not None'),
     ],
 )
 def test_rejects_invalid_argument(arguments: dict[str, object], message: str) -> None:

@@ -22,7 +22,7 @@ def test_node_and_gateway_parse_the_same_settings() -> None:
         routes = ["openai=https://API.openai.com/"]
         ttl = "2h"
         max-bytes = "1MiB"
-        max-requests = "7"
+        max-requests = 7
     """
     patterns = ("https://api.openai.com/**", "http://localhost:*")
     routes = (("openai", "https://api.openai.com"),)
@@ -34,8 +34,9 @@ def test_node_and_gateway_parse_the_same_settings() -> None:
 def test_secret_is_redacted() -> None:
     config = Config.load({}, {"DURABLE_STREAMS_PROXY_SECRET": SECRET}, None)
     assert config.proxy.secrets == (SECRET,)
-    assert SECRET not in config.to_toml()
-    assert "secret is set (redacted)" in config.to_toml()
+    assert SECRET not in config.values.to_toml()
+    assert SECRET not in repr(config)
+    assert "secret is set (redacted)" in config.values.to_toml()
     for invalid in ("too-short", f"{SECRET} x", f"{SECRET},short"):
         with pytest.raises(ConfigError, match="16 characters") as error:
             Config.load({}, {"DURABLE_STREAMS_PROXY_SECRET": invalid}, None)

@@ -5,7 +5,7 @@ import pytest
 
 from durable_streams_cluster import EmbeddedNode
 from durable_streams_cluster.common.errors import ConfigError
-from durable_streams_cluster.config.node import parse_origins
+from durable_streams_cluster.config.server import parse_origins
 
 MINE, OTHER = "https://mine.test", "https://other.test"
 

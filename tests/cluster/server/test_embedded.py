@@ -86,8 +86,8 @@ def test_accepts_configuration_settings_as_keywords() -> None:
     [
         ({"max_apend_bytes": "1MiB"}, r"EmbeddedNode: unknown setting .*; did you mean 'max-append-bytes'\?"),
         ({"max_append_bytes": "1 MB"[::-1]}, r"max-append-bytes \(argument max_append_bytes\): .* is not a size"),
-        ({"sse_lifetime": 30}, r"argument sse_lifetime: sse-lifetime must be a string, not 30"),
-        ({"prefixes": {"logs/": {"ttl": []}}}, r"argument prefixes: prefixes must be tables like"),
+        ({"sse_lifetime": 30}, r"sse-lifetime \(argument sse_lifetime\): must be a string with a unit, .* not 30"),
+        ({"prefixes": {"logs/": {"ttl": []}}}, r"prefixes \(argument prefixes\): must be tables of rules"),
         ({"prefixes": {"logs/": {"tll": "1h"}}}, r"prefixes \(argument prefixes\): "),
         (
             {"http": "127.0.0.1:80"},

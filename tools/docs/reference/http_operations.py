@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER
-from durable_streams_cluster.config.schema import BY_KEY
+from durable_streams_cluster.config.node import ListenConfig
 from durable_streams_cluster.http_api.openapi import admin, general, whoami
 from durable_streams_cluster.http_api.openapi.document import all_sections, group_by_status
 from durable_streams_cluster.http_api.openapi.model import (
@@ -26,9 +26,7 @@ def blocks() -> dict[str, str]:
     """Return the generated blocks of ``http-operations.md``."""
     names = [module.name for module in server_modules() if module.name.endswith(".openapi")]
     features = [importlib.import_module(f"{SERVER}.{name}").SECTION for name in names]
-    sections = all_sections(
-        [*features, whoami.SECTION, admin.SECTION, general.describe_ops(int(BY_KEY["ops"].default.rpartition(":")[2]))]
-    )
+    sections = all_sections([*features, whoami.SECTION, admin.SECTION, general.describe_ops(ListenConfig().ops.port)])
     own = [each for section in sections for operation in section.operations for each in operation.credentials]
     credentials = {each.name: each.description for each in (*general.CREDENTIALS, *own)}
     return {

@@ -6,23 +6,26 @@ import msgspec.inspect
 
 from durable_streams_cluster.auth import policy
 from durable_streams_cluster.config import prefix_policies
-from durable_streams_cluster.config.schema import CLIENT_ENV, GATEWAY_SETTINGS, SETTINGS, Setting
+from durable_streams_cluster.config.environment import CLIENT_ENV
+from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.config.schema import Setting
 from tools.docs.reference.markdown import code, from_plain, join, paragraphs, table
 from tools.docs.reference.source import describe
 
 
 def blocks() -> dict[str, str]:
     """Return the generated blocks of ``settings.md``."""
-    groups = dict.fromkeys(setting.group for setting in SETTINGS)
-    shared = ", ".join(code(setting.key) for setting in GATEWAY_SETTINGS if setting in SETTINGS)
+    node, gateway = Config.settings().values(), GatewayConfig.settings().values()
+    groups = dict.fromkeys(setting.group for setting in node)
+    shared = ", ".join(code(setting.key) for setting in gateway if setting in node)
     return {
         "node": join(
-            f"### {group.capitalize()}\n\n{_settings_table(s for s in SETTINGS if s.group == group)}"
-            for group in groups
+            f"### {group.capitalize()}\n\n{_settings_table(s for s in node if s.group == group)}" for group in groups
         ),
         "gateway": join(
             [
-                _settings_table(setting for setting in GATEWAY_SETTINGS if setting not in SETTINGS),
+                _settings_table(setting for setting in gateway if setting not in node),
                 paragraphs(f"A gateway also has these node settings, with the same defaults: {shared}."),
             ]
         ),
@@ -37,8 +40,8 @@ def _settings_table(settings: Iterable[Setting]) -> str:
 
 
 def _settings_row(setting: Setting) -> list[str]:
-    names = [f"**{code(setting.key)}**", *([code(f"--{setting.key}")] if setting.flag else []), code(setting.env)]
-    value = code(setting.metavar or "true|false")
+    names = [f"**{code(setting.key)}**", *([code(f"--{setting.key}")] if setting.has_flag else []), code(setting.env)]
+    value = code(setting.type.metavar)
     return ["<br>".join(names), code(setting.default) or "unset", f"{value}: {from_plain(setting.help)}"]
 
 

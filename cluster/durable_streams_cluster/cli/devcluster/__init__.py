@@ -2,6 +2,6 @@
 
 - ``command``: options, preflight checks and signals.
 - ``plan``: the name, ports and arguments of each node.
-- ``supervisor``: starts, restarts and stops the processes, and polls for the leader.
+- ``runner``: starts and restarts the processes, reports their exits, and polls for the leader.
 - ``console``: the multiplexed terminal output.
 """

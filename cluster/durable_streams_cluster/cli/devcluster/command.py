@@ -13,12 +13,12 @@ from pathlib import Path
 
 from durable_streams_client.cli.main import build_parser
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_cluster.cli.child import child_command
 from durable_streams_cluster.cli.devcluster.console import ClusterConsole
 from durable_streams_cluster.cli.devcluster.plan import LOOPBACK, ClusterPlan, plan_cluster
-from durable_streams_cluster.cli.devcluster.supervisor import Supervisor
+from durable_streams_cluster.cli.devcluster.runner import STOP_TIMEOUT_S, ClusterRunner
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, EXIT_USAGE, reports_config_errors
 from durable_streams_cluster.cli.serve import load_node_config
+from durable_streams_cluster.cli.supervisor import gather_until
 from durable_streams_cluster.common.errors import ConfigError, StorageError
 from durable_streams_cluster.config.schema import ENV_PREFIX, LISTENERS
 from durable_streams_cluster.storage.data_dir import check_shard_count, is_shard_directory, shard_directory
@@ -145,57 +145,41 @@ def _standalone_data_notice(plan: ClusterPlan) -> str:
 
 
 async def _run(plan: ClusterPlan, console: ClusterConsole) -> int:
-    supervisor = Supervisor(plan, lambda node: child_command(*plan.arguments(node)), console)
+    cluster = ClusterRunner(plan, console)
     stopping = asyncio.Event()
-    _install_signal_handlers(supervisor, console, stopping)
+    _install_signal_handlers(cluster, console, stopping)
     console.print_starting(plan, _standalone_data_notice(plan))
-    tasks: set[asyncio.Task[None]] = set()
     try:
-        code = await _supervise(supervisor, stopping, tasks)
+        failures = await gather_until(stopping, [_run_until_failure(cluster)])
     finally:
-        for task in tasks:
-            task.cancel()
-        is_clean = await supervisor.stop()
-    return code if is_clean or code else EXIT_FAULT
+        is_clean = await cluster.supervisor.stop(STOP_TIMEOUT_S)
+    if failures:
+        return failures[0]
+    return EXIT_OK if is_clean else EXIT_FAULT
 
 
-async def _supervise(supervisor: Supervisor, stopping: asyncio.Event, tasks: "set[asyncio.Task[None]]") -> int:
-    """Run until a stop is requested, startup fails or no node is left. Return the exit code."""
-    stop_requested = asyncio.create_task(stopping.wait(), name="stop-requested")
-    starting = asyncio.create_task(supervisor.start_all(), name="start")
-    await asyncio.wait([stop_requested, starting], return_when=asyncio.FIRST_COMPLETED)
-    if not starting.done():
-        starting.cancel()
-        await asyncio.wait([starting])
-        return EXIT_OK
-    exit_code = starting.result()
-    if exit_code is not None:
-        stop_requested.cancel()
+async def _run_until_failure(cluster: ClusterRunner) -> int:
+    """Run until startup fails or no node is left, and return the exit code."""
+    if (exit_code := await cluster.start()) is not None:
         return EXIT_USAGE if exit_code == EXIT_USAGE else EXIT_FAULT
-    _restart_on_enter(supervisor, tasks)
-    watching = asyncio.create_task(supervisor.watch(), name="watch")
-    tasks.add(watching)
-    await asyncio.wait([stop_requested, watching], return_when=asyncio.FIRST_COMPLETED)
-    stop_requested.cancel()
-    if watching.done():
-        watching.result()
-        return EXIT_FAULT
-    return EXIT_OK
+    _restart_on_enter(cluster)
+    await cluster.watch()
+    return EXIT_FAULT
 
 
-def _install_signal_handlers(supervisor: Supervisor, console: ClusterConsole, stopping: asyncio.Event) -> None:
+def _install_signal_handlers(cluster: ClusterRunner, console: ClusterConsole, stopping: asyncio.Event) -> None:
     def on_signal() -> None:
         if stopping.is_set():
-            supervisor.kill_all()
+            cluster.supervisor.kill_all()
         else:
-            console.print_stopping(list(supervisor.pids()))
+            console.print_stopping(list(cluster.pids()))
             stopping.set()
 
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(signum, on_signal)
 
 
-def _restart_on_enter(supervisor: Supervisor, tasks: "set[asyncio.Task[None]]") -> None:
+def _restart_on_enter(cluster: ClusterRunner) -> None:
     """Restart the stopped nodes whenever a line arrives on standard input."""
     loop = asyncio.get_running_loop()
     # Without this, reading the terminal from a background job would suspend the process.
@@ -207,13 +191,11 @@ def _restart_on_enter(supervisor: Supervisor, tasks: "set[asyncio.Task[None]]") 
         except OSError:
             data = b""
         if b"\n" in data:
-            task = asyncio.ensure_future(supervisor.restart_stopped())
-            tasks.add(task)
-            task.add_done_callback(tasks.discard)
+            cluster.restart_stopped()
         if not data:
             loop.remove_reader(0)
-            supervisor.can_restart = False
+            cluster.can_restart = False
 
     with contextlib.suppress(OSError):  # Standard input cannot be polled, for example if it is /dev/null.
         loop.add_reader(0, on_input)
-        supervisor.can_restart = True
+        cluster.can_restart = True

@@ -1,0 +1,67 @@
+"""The settings from which a server derives its ``Limits``."""
+
+from dataclasses import asdict, dataclass
+
+from durable_streams_cluster.common.limits import (
+    MAX_APPEND_BYTES,
+    MAX_CONNECTIONS,
+    MIB,
+    MIN_CONNECTIONS,
+    MIN_MEMORY_BUDGET,
+    Limits,
+    MemoryShares,
+)
+from durable_streams_cluster.config.schema import LIMITS
+from durable_streams_cluster.config.sources import Values
+from durable_streams_cluster.config.value_types import DURATION, SIZE, int_between
+
+
+@dataclass(frozen=True, slots=True)
+class LimitSettings:
+    """The configurable limits of nodes and gateways."""
+
+    long_poll_timeout_s: float = LIMITS.flag("long-poll-timeout", DURATION, "30s", "how long a long-poll read waits")
+    sse_lifetime_s: float = LIMITS.flag(
+        "sse-lifetime", DURATION, "60s", "how long a live=sse response lasts before the client must reconnect"
+    )
+    max_append_bytes: int = LIMITS.flag(
+        "max-append-bytes", SIZE, "16MiB", "maximum append size; at most 64MiB and at most 1/12 of --memory-budget"
+    )
+    memory_budget: int = LIMITS.flag(
+        "memory-budget",
+        SIZE,
+        "512MiB",
+        "memory for the block cache, memtables and in-flight requests; the process needs about 90 MiB more",
+    )
+    max_connections: int = LIMITS.setting(
+        "max-connections",
+        int_between(MIN_CONNECTIONS, MAX_CONNECTIONS),
+        "10000",
+        "maximum concurrent HTTP connections, including live readers; further ones get 503",
+    )
+    max_unauthenticated_connections: int = LIMITS.setting(
+        "max-unauthenticated-connections",
+        int_between(0, MAX_CONNECTIONS),
+        "0",
+        "with an auth file, how many HTTP connections may stay open without credentials, including anonymous live "
+        "readers; 0 allows an eighth of max-connections",
+    )
+    drain_timeout_s: float = LIMITS.setting(
+        "drain-timeout", DURATION, "10s", "how long in-flight requests may take to finish after SIGTERM"
+    )
+
+    def to_limits(self, values: Values) -> Limits:
+        """Return the limits, whose fields have the same names. Raises ConfigError.
+
+        The in-flight limit derives from the memory budget and must fit the largest append.
+        """
+        append, budget = self.max_append_bytes, self.memory_budget
+        if append > MAX_APPEND_BYTES:
+            bound = f"{MAX_APPEND_BYTES // MIB}MiB ({MAX_APPEND_BYTES} bytes)"
+            values.reject("max-append-bytes", f"{append} bytes exceeds the maximum of {bound}")
+        if budget < MIN_MEMORY_BUDGET:
+            values.reject("memory-budget", f"{budget} bytes is below the minimum of {MIN_MEMORY_BUDGET // MIB}MiB")
+        if append > (inflight := MemoryShares.from_budget(budget).inflight_bytes):
+            rule = f"{append} bytes exceeds the in-flight limit of {inflight} bytes"
+            values.reject("max-append-bytes", f"{rule}; raise memory-budget (now {budget} bytes)")
+        return Limits(**asdict(self), max_inflight_bytes=inflight, max_unsent_bytes=budget // 16)
