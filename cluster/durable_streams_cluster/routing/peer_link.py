@@ -7,10 +7,8 @@ dials without an ID, and such a link allows only registering its shard and fetch
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 
 from durable_streams_cluster.common.limits import PeerLimits
-from durable_streams_cluster.config.schema import parse_address
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.routing.channel import MAX_FRAME_BYTES, Channel, Receiver
 from durable_streams_cluster.transport.connection import (
@@ -18,8 +16,8 @@ from durable_streams_cluster.transport.connection import (
     PAYLOAD,
     REJECTED,
     Connection,
+    OutboundConnection,
     decode_hello,
-    dial,
     encode_frame,
     encode_hello,
 )
@@ -103,48 +101,36 @@ class PeerLinkDialer:
     async def __call__(self, address: str) -> PeerChannel:
         """Connect and complete the handshake. Raises ConnectionError."""
         deployment_id, timeout_s = self._deployment_id(), self._limits.handshake_timeout_s
-        factory = partial(_OutboundConnection, self._limits, self._shard, deployment_id)
-        try:
-            connection = await dial(parse_address(address), timeout_s, factory, self._certificates)
-        except (OSError, ValueError) as error:
-            raise ConnectionError(str(error) or "connect timed out") from error
-        try:
-            connection.write([_build_hello(self._shard, deployment_id)])
-            await connection.handshake_ended.wait()  # The connection's keepalive bounds the wait.
-        except asyncio.CancelledError:
-            connection.close("dial cancelled")
-            raise
-        if connection.channel is None:
-            raise ConnectionError(connection.closed.result())
+        connection = _LinkConnection(self._limits, self._shard, deployment_id)
+        await connection.open(address, self._certificates, _build_hello(self._shard, deployment_id), timeout_s)
+        assert connection.channel is not None
         return connection.channel
 
 
-class _OutboundConnection(Connection):
-    """The dialer's end of a link connection."""
+class _LinkConnection(OutboundConnection):
+    """The dialer's end of a link connection. It has a ``channel`` as soon as it has a ``response``."""
 
     def __init__(self, limits: PeerLimits, shard: int, deployment_id: str) -> None:
-        super().__init__(limits)
+        super().__init__(limits, LINK_HELLO)
         self._shard = shard
         self._deployment_id = deployment_id
         self.channel: PeerChannel | None = None
-        self.handshake_ended = asyncio.Event()
-        """Set when the handshake has succeeded or the connection has closed."""
-        self.closed.add_done_callback(lambda _: self.handshake_ended.set())
 
     def on_frame(self, kind: int, body: bytes) -> None:
         if kind == PAYLOAD and self.channel is not None:
             self.channel.on_frame(body)
-        elif kind == REJECTED:
-            self.close(f"handshake rejected: {body.decode('ascii', 'replace')}")
-        elif kind == LINK_HELLO and self.channel is None:
+            return
+        if kind == LINK_HELLO and self.channel is None:
+            # Create the channel now, because payloads may follow before the dialing task resumes.
             try:
                 _check_hello(body, self._shard, self._deployment_id)
-                self.channel = PeerChannel(self)
             except HandshakeError as error:
                 self.close(f"invalid handshake response: {error}")
-            self.handshake_ended.set()
-        else:
+                return
+            self.channel = PeerChannel(self)
+        elif kind != REJECTED:
             raise ValueError(f"unexpected frame of kind {kind}")
+        super().on_frame(kind, body)
 
 
 def _build_hello(shard: int, deployment_id: str) -> bytes:

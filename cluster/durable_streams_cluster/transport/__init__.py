@@ -4,7 +4,7 @@ Modules:
     interface: The protocols that the driver and the membership manager depend on.
     peers: The implementation, which manages the connections to all members.
     dialer, listener: Outbound and inbound connections.
-    connection: Framing and liveness detection.
+    connection: Framing, liveness detection and dialing.
     handshake: Identity checks when a connection opens.
     send_queue: The bounded send queue of each connection.
     transfers: Tracking of slow transfers on narrow links.

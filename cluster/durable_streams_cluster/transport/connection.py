@@ -11,10 +11,10 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from durable_streams_cluster.common.limits import KIB, PeerLimits
-from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.net.listener import limit_unsent_bytes
 from durable_streams_cluster.net.tls import TlsReloader
 
@@ -35,6 +35,8 @@ READ_YIELD_BYTES = 64 * KIB
 """After a read of this size, yield to the event loop. Otherwise uvloop reads up to 8 MB at once (measured: 15 ms)."""
 MAX_TIMER_LAG_S = 0.1
 """A keepalive timer that fires this late indicates a stall in this process, not a dead peer."""
+REJECTED_PREFIX = "rejected: "
+"""Prefix of a close reason that quotes the listener's rejection."""
 _LENGTH_BYTES = 4
 _PAYLOAD_KIND = bytes([PAYLOAD])
 
@@ -254,6 +256,50 @@ class Connection(asyncio.Protocol):
             self._schedule_keepalive(limits.progress_interval_s)
         else:
             self.close(f"keepalive timeout: nothing received for {now - self._last_received_s:.1f} s")
+
+
+class OutboundConnection(Connection):
+    """The dialing end of a connection. Its first frame is a handshake or an RPC request, which the listener answers."""
+
+    def __init__(self, limits: PeerLimits, response_kind: int) -> None:
+        super().__init__(limits)
+        self._response_kind = response_kind
+        self.response: asyncio.Future[bytes] = self._loop.create_future()
+        """Resolves to the body of the first frame of ``response_kind``."""
+
+    def on_frame(self, kind: int, body: bytes) -> None:
+        """Handle the listener's response or rejection, and ignore other frames."""
+        if kind == REJECTED:
+            self.close(REJECTED_PREFIX + body.decode("ascii", "replace"))
+        elif kind == self._response_kind and not self.response.done():
+            self.response.set_result(body)
+
+    async def exchange(self, frame: bytes, timeout_s: float) -> bool:
+        """Send the first frame, and wait until ``response`` or ``closed`` resolves. Return False on timeout."""
+        self.write([frame])
+        outcomes: set[asyncio.Future[Any]] = {self.response, self.closed}
+        done, _ = await asyncio.wait(outcomes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        return bool(done)
+
+    async def open(self, address: str, certificates: TlsReloader | None, frame: bytes, timeout_s: float) -> bytes:
+        """Dial ``HOST:PORT``, send the first frame, and return the response. ``timeout_s`` starts once connected.
+
+        Raises:
+            ConnectionError: The listener is unreachable, rejected the frame or did not respond in time.
+        """
+        try:
+            await dial(parse_address(address), self.limits.handshake_timeout_s, lambda: self, certificates)
+        except (OSError, ValueError) as error:
+            raise ConnectionError(str(error) or "connect timed out") from error
+        try:
+            await self.exchange(frame, timeout_s)
+        except asyncio.CancelledError:
+            self.close("dial cancelled")
+            raise
+        if not self.response.done():
+            self.close(f"no response within {timeout_s:g} s")  # An earlier close reason takes precedence.
+            raise ConnectionError(self.closed.result())
+        return self.response.result()
 
 
 async def dial(

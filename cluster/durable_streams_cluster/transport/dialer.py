@@ -22,8 +22,8 @@ from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.transport.connection import (
     HELLO,
     PROGRESS,
-    REJECTED,
-    Connection,
+    REJECTED_PREFIX,
+    OutboundConnection,
     decode_hello,
     dial,
     encode_frame,
@@ -48,8 +48,6 @@ log = logging.getLogger(__name__)
 
 MAX_LOGGED_ERRORS = 16
 """Maximum number of distinct errors that a dialer logs until it has had a stable connection."""
-REJECTED_PREFIX = "rejected: "
-"""Prefix of a close reason that quotes the peer's rejection."""
 OUTAGE_GRACE_S = 15.0
 """Time that a peer may be down before the dialer logs a warning.
 
@@ -104,7 +102,7 @@ class Dialer:
         self._address = address
         self._context = context
         self._queue = SendQueue(lane, context.limits)
-        self._connection: _OutboundConnection | None = None
+        self._connection: _LaneConnection | None = None
         """The connection, once the handshake has succeeded."""
         self._is_flush_scheduled = False
         """Whether a flush is scheduled for the next loop iteration."""
@@ -216,14 +214,12 @@ class Dialer:
         self._was_unreachable = False
         try:
             hello = (*build_hello(context.identity, self.peer), (LANE, self.lane.value))
-            connection.write([encode_frame(HELLO, encode_hello(hello))])
-            outcomes: set[asyncio.Future[Any]] = {connection.peer_hello, connection.closed}
-            await asyncio.wait(outcomes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-            if connection.peer_hello.done():
-                validate_outbound_handshake(context.identity, self.peer, context.accept, connection.peer_hello.result())
-                self._mark_connected(connection)
-            elif not connection.closed.done():
+            if not await connection.exchange(encode_frame(HELLO, encode_hello(hello)), timeout_s):
                 return f"handshake timed out after {timeout_s:g} s"
+            if connection.response.done():
+                peer_hello = decode_hello(connection.response.result())
+                validate_outbound_handshake(context.identity, self.peer, context.accept, peer_hello)
+                self._mark_connected(connection)
             close_reason = await connection.closed
             self._is_expected_error = connection.closed_by_peer or close_reason.endswith(NOT_JOINED)
             return self._handle_rejection(close_reason)
@@ -234,7 +230,7 @@ class Dialer:
             self._mark_disconnected()
             connection.close("")
 
-    async def _dial(self) -> "_OutboundConnection":
+    async def _dial(self) -> "_LaneConnection":
         """Connect to the peer's address. If that is an unreachable host name, try the peer's source IP address.
 
         A restarted pod has a new IP address, but DNS caches return the old one for some time. The pod connects to this
@@ -242,7 +238,7 @@ class Dialer:
         Either way, the handshake verifies the peer's identity. If both fail, the error is that of the name.
         """
         context, timeout_s = self._context, self._context.limits.handshake_timeout_s
-        protocol_factory = partial(_OutboundConnection, self.peer, context, self._flush)
+        protocol_factory = partial(_LaneConnection, self.peer, context, self._flush)
         try:
             return await dial(self._address, timeout_s, protocol_factory, context.certificates)
         except OSError:
@@ -280,7 +276,7 @@ class Dialer:
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
-    def _mark_connected(self, connection: "_OutboundConnection") -> None:
+    def _mark_connected(self, connection: "_LaneConnection") -> None:
         self._connection = connection
         self.last_error = ""
         self._connected_at_ms = self._context.backoff.clock.monotonic_ms()
@@ -326,25 +322,21 @@ class Dialer:
         return {"peer": self.peer, "lane": self.lane.value, "address": str(self._address)}
 
 
-class _OutboundConnection(Connection):
+class _LaneConnection(OutboundConnection):
     """The dialer's end of a peer connection."""
 
     def __init__(self, peer: NodeId, context: DialerContext, on_writable: Callable[[], None]) -> None:
-        super().__init__(context.limits)
+        super().__init__(context.limits, HELLO)
         self._peer = peer
         self._transfers = context.transfers
-        self.peer_hello: asyncio.Future[list[tuple[str, str]]] = asyncio.get_running_loop().create_future()
-        """Resolves to the peer's handshake fields when the peer accepts the connection."""
         self._on_writable = on_writable
 
     def on_frame(self, kind: int, body: bytes) -> None:
         """Handle the peer's response to the handshake, and its progress reports."""
-        if kind == REJECTED:
-            self.close(f"{REJECTED_PREFIX}{body.decode('ascii', 'replace')}")
-        elif kind == HELLO and not self.peer_hello.done():
-            self.peer_hello.set_result(decode_hello(body))
-        elif kind == PROGRESS:
+        if kind == PROGRESS:
             self._transfers.record_progress(self._peer)
+        else:
+            super().on_frame(kind, body)
 
     def is_link_busy(self) -> bool:
         """Return whether a slow transfer to or from the peer is making progress."""

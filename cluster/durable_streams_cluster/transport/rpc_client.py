@@ -1,23 +1,18 @@
 """One-shot RPCs to a peer listener, each on its own connection: bootstrap, membership changes and status."""
 
 import asyncio
-from functools import partial
-from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
 from durable_streams_cluster.common.limits import PeerLimits
-from durable_streams_cluster.config.schema import parse_address
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.transport.connection import (
     BOOTSTRAP_REQUEST,
     MEMBER_CHANGE_REQUEST,
-    REJECTED,
     RPC_RESPONSE,
     STATUS_REQUEST,
-    Connection,
-    dial,
+    OutboundConnection,
     encode_frame,
 )
 from durable_streams_cluster.transport.rpc_codec import (
@@ -75,30 +70,11 @@ class PeerRpcClient:
             raise ConnectionError(f"{address}: no response within {STATUS_TIMEOUT_S:g} s") from error
 
     async def _call(self, address: str, kind: int, request: Message, timeout_s: float) -> bytes:
+        connection = OutboundConnection(self._limits, RPC_RESPONSE)
+        frame = encode_frame(kind, request.SerializeToString())
         try:
-            protocol_factory, certificates = partial(_RpcConnection, self._limits), self._certificates
-            connection = await dial(parse_address(address), BOOTSTRAP_TIMEOUT_S, protocol_factory, certificates)
-        except (OSError, ValueError) as error:
-            raise ConnectionError(f"{address}: {str(error) or 'connect timed out'}") from error
-        try:
-            connection.write([encode_frame(kind, request.SerializeToString())])
-            outcomes: set[asyncio.Future[Any]] = {connection.response, connection.closed}
-            done, _ = await asyncio.wait(outcomes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-            if connection.response in done:
-                return connection.response.result()
-            reason = connection.closed.result() if done else f"no response within {timeout_s:g} s"
-            raise ConnectionError(f"{address}: {reason}")
-        finally:
-            connection.close("")
-
-
-class _RpcConnection(Connection):
-    def __init__(self, limits: PeerLimits) -> None:
-        super().__init__(limits)
-        self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-
-    def on_frame(self, kind: int, body: bytes) -> None:
-        if kind == REJECTED:
-            self.close(body.decode("ascii", "replace"))
-        elif kind == RPC_RESPONSE and not self.response.done():
-            self.response.set_result(body)
+            response = await connection.open(address, self._certificates, frame, timeout_s)
+        except ConnectionError as error:
+            raise ConnectionError(f"{address}: {error}") from error
+        connection.close("")
+        return response
