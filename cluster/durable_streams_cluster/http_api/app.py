@@ -386,8 +386,9 @@ class HttpApp:
         content_length = headers.get(b"content-length")
         if content_length is not None:
             validation.check_body_size(int(content_length), self._limits)
-        # Most bodies arrive together with their head, and setting a timeout costs a tenth of an append's CPU time. So
-        # step the receive() coroutine manually first, and set the timeout only if the body is not complete yet.
+        # Most bodies arrive together with their head, and setting a timeout adds 3 to 4% to the instructions of an
+        # append on an embedded node, which has no fast path. So step the receive() coroutine manually first, and set
+        # the timeout only if the body is not complete yet.
         receiver = receive().__await__()
         awaited = message = None
         try:
