@@ -10,13 +10,11 @@ from random import SystemRandom
 from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.admin.offline import RecoveryResult, inspect_data_dir, recover
-from durable_streams_cluster.cli.process import reports_config_errors
+from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
 from durable_streams_cluster.replica.unsafe_recovery import DataDirInfo, RecoveryPlan, plan_recovery
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
 from durable_streams_cluster.telemetry import logs
-
-EXIT_OK, EXIT_REJECTED = 0, 1
 
 _DESCRIPTION = """\
 Recover a cluster after a majority of its nodes and their disks are permanently lost. This creates a new one-node
@@ -69,7 +67,7 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: stop that node and all other nodes of the cluster") from error
     except (StorageError, ValueError) as error:
-        return _report(f"error: {error}", EXIT_REJECTED)
+        return _report(f"error: {error}", EXIT_FAULT)
     _print(
         _format_json(reports, plan, recovered)
         if as_json
@@ -84,19 +82,19 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
             EXIT_OK,
         )
     is_rejected = plan.source is None or (options.unsafe and recovered is None)
-    return EXIT_REJECTED if is_rejected else EXIT_OK
+    return EXIT_FAULT if is_rejected else EXIT_OK
 
 
 def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult | None:
     """Perform the recovery if ``--unsafe`` is set and the user confirms. Return None otherwise."""
     if plan.source is None:
-        _report(f"rejected: {plan.rejection}", EXIT_REJECTED)
+        _report(f"rejected: {plan.rejection}", EXIT_FAULT)
         return None
     if _is_shard(plan.source) and DirectoryFile(Path(plan.source.directory)).load() is None:
         _report(
             f"rejected: {plan.source.directory} has no readable file 'directory', which the recovered shard needs to "
             "take its place in the deployment. Next step: copy that file from the data directory of any other node",
-            EXIT_REJECTED,
+            EXIT_FAULT,
         )
         return None
     cluster = plan.source.cluster
@@ -114,9 +112,7 @@ def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult 
         sys.stderr.flush()
     confirmation = sys.stdin.readline().strip() if options.yes is None else options.yes
     if confirmation != cluster:
-        _report(
-            f"rejected: {confirmation!r} does not match the cluster ID {cluster}. Nothing was changed", EXIT_REJECTED
-        )
+        _report(f"rejected: {confirmation!r} does not match the cluster ID {cluster}. Nothing was changed", EXIT_FAULT)
         return None
     return recover(plan.source, SystemRandom().randrange)
 

@@ -19,12 +19,10 @@ from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.admin.restore import restore
-from durable_streams_cluster.cli.process import reports_config_errors
+from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
 from durable_streams_cluster.config.node import parse_node
 from durable_streams_cluster.telemetry import logs
-
-EXIT_OK, EXIT_REJECTED = 0, 1
 
 _RESTORE = """\
 Restore a backup into an empty directory. The result is the only member of a new cluster with a new ID: start it, and
@@ -57,7 +55,7 @@ exit codes: 0 intact, 1 corrupt or unreadable, 2 usage error, or a directory tha
 """
 
 
-def configure_restore(parser: CommandParser) -> None:
+def configure(parser: CommandParser) -> None:
     """Define ``admin restore``."""
     parser.define(reports_config_errors(partial(_run, _restore)), _RESTORE, _RESTORE_EPILOG)
     parser.add_argument("repository", metavar="REPOSITORY", help="the backup repository")
@@ -86,8 +84,7 @@ def _run(
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: stop that node") from error
     except (RepositoryError, StorageError, ValueError) as error:
-        sys.stderr.write(f"durable-streams: error: {logs.escape(str(error))}\n")
-        return EXIT_REJECTED
+        return report(str(error), EXIT_FAULT)
 
 
 def _restore(options: argparse.Namespace) -> int:
@@ -162,13 +159,13 @@ def _select_backup(repository: Repository, backup_id: str | None) -> Manifest:
 def _verify(options: argparse.Namespace) -> int:
     code = EXIT_OK
     for directory in options.directories:
-        report = inspect_data_dir(Path(directory))
-        if report.corruption:
-            code = EXIT_REJECTED
-            summary = f"corrupt: {report.corruption}"
-        elif report.summary is None:
-            summary = f"intact; {report.node} has stored nothing yet"
+        info = inspect_data_dir(Path(directory))
+        if info.corruption:
+            code = EXIT_FAULT
+            summary = f"corrupt: {info.corruption}"
+        elif info.summary is None:
+            summary = f"intact; {info.node} has stored nothing yet"
         else:
-            summary = f"intact; {report.node} of cluster {report.cluster}, last index {report.summary.last.index}"
+            summary = f"intact; {info.node} of cluster {info.cluster}, last index {info.summary.last.index}"
         sys.stdout.write(f"{logs.escape(f'{directory}: {summary}')}\n")
     return code
