@@ -1,6 +1,5 @@
 """Atomic replacement of the files of the offset and resume stores."""
 
-import asyncio
 import errno
 from collections.abc import Callable
 from pathlib import Path
@@ -13,17 +12,17 @@ from durable_streams_common import fsync
 
 
 @pytest.mark.parametrize("make_store", [FileResumeStore, lambda directory: FileOffsetStore(directory / "offsets")])
-def test_failed_save_keeps_previous_value(
+async def test_failed_save_keeps_previous_value(
     make_store: Callable[[Path], FileResumeStore | FileOffsetStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_fd: int) -> None:
         raise OSError(errno.ENOSPC, "disk full")
 
     store = make_store(tmp_path)
-    asyncio.run(store.save("name", "old"))
+    await store.save("name", "old")
     files = set(tmp_path.iterdir())
     monkeypatch.setattr(fsync, "full_fsync", fail)
     with pytest.raises(OSError, match="disk full"):
-        asyncio.run(store.save("name", "new"))
-    assert asyncio.run(store.load("name")) == "old"
+        await store.save("name", "new")
+    assert (await store.load("name")) == "old"
     assert set(tmp_path.iterdir()) == files

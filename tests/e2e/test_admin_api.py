@@ -1,6 +1,5 @@
 """The HTTP admin API of three nodes and a gateway without authentication: outages, and attacks from Chromium."""
 
-import asyncio
 import os
 import signal
 from collections.abc import Iterator
@@ -81,7 +80,7 @@ def test_transfers_leadership_and_reports_status_without_a_quorum(servers: dict[
         assert not shard["leaderConfirmed"]
 
 
-def test_other_websites_cannot_administer_the_cluster(servers: dict[str, Server], tmp_path: Path) -> None:
+async def test_other_websites_cannot_administer_the_cluster(servers: dict[str, Server], tmp_path: Path) -> None:
     async def attack(browser: Browser, server: Server, other_origin: str) -> None:
         # Chromium sends Sec-Fetch-Site to a loopback URL, but only Origin to any other plain HTTP URL.
         rebound_url = server.url.replace(LOOPBACK, "evil.test")
@@ -101,17 +100,14 @@ def test_other_websites_cannot_administer_the_cluster(servers: dict[str, Server]
         tab = await open_page(browser, f"{rebound_url}/openapi.json")
         assert await tab.evaluate(f"{REQUESTS}('')") == {"stream": 200, "status": 403, "transfer": 403, "simple": 403}
 
-    async def main() -> None:
-        with serve_pages(Reports()) as other_origin:
-            async with running_browser(tmp_path, f"--host-resolver-rules=MAP *.test {LOOPBACK}") as browser:
-                before = get_shard(servers["n1"])
-                for name in ("n1", "gateway"):
-                    await attack(browser, servers[name], other_origin)
-                assert get_shard(servers["n1"])["term"] == before["term"]
+    with serve_pages(Reports()) as other_origin:
+        async with running_browser(tmp_path, f"--host-resolver-rules=MAP *.test {LOOPBACK}") as browser:
+            before = get_shard(servers["n1"])
+            for name in ("n1", "gateway"):
+                await attack(browser, servers[name], other_origin)
+            assert get_shard(servers["n1"])["term"] == before["term"]
 
-                tab = await open_page(browser, f"{servers['n1'].url}/openapi.json")
-                results = await tab.evaluate(f"{REQUESTS}('')")
-                assert results == {"stream": 200, "status": 200, "transfer": 200, "simple": 400}
-                assert get_shard(servers["n1"])["term"] > before["term"]
-
-    asyncio.run(main())
+            tab = await open_page(browser, f"{servers['n1'].url}/openapi.json")
+            results = await tab.evaluate(f"{REQUESTS}('')")
+            assert results == {"stream": 200, "status": 200, "transfer": 200, "simple": 400}
+            assert get_shard(servers["n1"])["term"] > before["term"]

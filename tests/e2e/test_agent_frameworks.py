@@ -103,7 +103,7 @@ def test_agents_conversation_continues_in_another_process(cluster: LocalCluster)
 
 
 @pytest.mark.parametrize("transport", ["grpc", "http"])
-def test_agents_session_changes_apply_once_through_leader_kill(cluster: LocalCluster, transport: str) -> None:
+async def test_agents_session_changes_apply_once_through_leader_kill(cluster: LocalCluster, transport: str) -> None:
     from durable_streams_client.integrations.openai_agents import DurableStreamsSession
 
     leader_pid, target = find_leader(cluster, transport)
@@ -118,10 +118,7 @@ def test_agents_session_changes_apply_once_through_leader_kill(cluster: LocalClu
                 if len(popped) == 30:
                     kill(leader_pid)
 
-    async def main() -> None:
-        await asyncio.gather(*map(add_and_pop, range(4)))
-        async with Client(target) as client:
-            texts = [item["content"] for item in popped + await DurableStreamsSession("shared", client).get_items()]
-        assert len(texts) == len(set(texts)) == 200
-
-    asyncio.run(main())
+    await asyncio.gather(*map(add_and_pop, range(4)))
+    async with Client(target) as client:
+        texts = [item["content"] for item in popped + await DurableStreamsSession("shared", client).get_items()]
+    assert len(texts) == len(set(texts)) == 200

@@ -250,7 +250,7 @@ def test_stop_cancels_response_in_all_tabs_with_auth(frontend: str, example_dir:
         asyncio.run(scenario(url))
 
 
-def test_openai_client_gets_tool_result_and_pages_show_its_events(example_dir: Path, tmp_path: Path) -> None:
+async def test_openai_client_gets_tool_result_and_pages_show_its_events(example_dir: Path, tmp_path: Path) -> None:
     prompts: list[list[dict[str, Any]]] = []
 
     async def respond(request: web.Request) -> web.Response:
@@ -258,15 +258,12 @@ def test_openai_client_gets_tool_result_and_pages_show_its_events(example_dir: P
         events = [f"data: {json.dumps(event)}\n\n" async for event in MODEL["call_script"](prompts[-1])]
         return web.Response(text="".join(events), content_type="text/event-stream")
 
-    async def scenario() -> None:
-        provider = web.Application()
-        provider.router.add_post("/responses", respond)
-        async with TestServer(provider) as server:
-            env = {"OPENAI_API_KEY": "none", "OPENAI_BASE_URL": str(server.make_url("/"))}
-            with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
-                async with new_chat(url, "vercel", tmp_path) as (_, tab):
-                    await send_message(tab, QUESTION)
-                    await expect_answer([tab], [QUESTION])
-
-    asyncio.run(scenario())
+    provider = web.Application()
+    provider.router.add_post("/responses", respond)
+    async with TestServer(provider) as server:
+        env = {"OPENAI_API_KEY": "none", "OPENAI_BASE_URL": str(server.make_url("/"))}
+        with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
+            async with new_chat(url, "vercel", tmp_path) as (_, tab):
+                await send_message(tab, QUESTION)
+                await expect_answer([tab], [QUESTION])
     assert [item.get("type") for item in prompts[-1]] == [None, "function_call", "function_call_output"]

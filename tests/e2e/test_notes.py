@@ -72,13 +72,13 @@ async def type_text(tab: Tab, text: str) -> None:
         await (press_key(tab, "Enter", 13) if letter == "\n" else tab.call("Input.insertText", text=letter))
 
 
-async def _run_scenario(directory: Path) -> None:
-    cluster = LocalCluster(directory / "cluster")
-    gateway = GatewayServer(directory / "gateway", cluster.targets)
+async def test_users_and_agent_converge_across_leader_failure(tmp_path: Path) -> None:
+    cluster = LocalCluster(tmp_path / "cluster")
+    gateway = GatewayServer(tmp_path / "gateway", cluster.targets)
     with contextlib.ExitStack() as stack:
         for server in (cluster, gateway):
             await asyncio.to_thread(stack.enter_context, running(server))
-        example_dir = await asyncio.to_thread(examples.build_example, "notes", directory)
+        example_dir = await asyncio.to_thread(examples.build_example, "notes", tmp_path)
         # Two copies of Yjs would lose updates.
         assert (example_dir / "built" / "notes.js").read_text().count("__ $YJS$ __") == 1
         serving = examples.serve_example(
@@ -86,10 +86,10 @@ async def _run_scenario(directory: Path) -> None:
         )
         url = await asyncio.to_thread(stack.enter_context, serving)
         for name in ("one", "other"):
-            (directory / name).mkdir()
+            (tmp_path / name).mkdir()
         async with (
-            running_browser(directory / "one") as first_browser,
-            running_browser(directory / "other") as second_browser,
+            running_browser(tmp_path / "one") as first_browser,
+            running_browser(tmp_path / "other") as second_browser,
         ):
             first, second = await first_browser.open_tab(), await second_browser.open_tab()
             await join_as(first, url, "Kyle")
@@ -113,7 +113,3 @@ async def _run_scenario(directory: Path) -> None:
                 await asyncio.to_thread((SCREENSHOTS / "notes.png").write_bytes, await second.screenshot())
             await first.navigate("about:blank")
             await second.wait_until("!document.body.innerText.includes('Kyle')")
-
-
-def test_users_and_agent_converge_across_leader_failure(tmp_path: Path) -> None:
-    asyncio.run(_run_scenario(tmp_path))

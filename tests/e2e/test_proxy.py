@@ -110,8 +110,22 @@ async def get_outcome(client: aiohttp.ClientSession, server: Server, location: s
         return response.headers.get("upstream-outcome")
 
 
-async def _abort_and_kill_node(directory: Path) -> None:
-    async with running_llm() as upstream, proxy_cluster(directory, upstream) as (nodes, client):
+async def _kill_recorder(client: aiohttp.ClientSession, upstream: FakeLlm, recorder: Server, reader: Server) -> None:
+    """Kill a process while it records a response, and check that the response ends with an error."""
+    location = await start_request(client, recorder, f"{upstream.url}/5000/chat")
+    reading = asyncio.create_task(read_until_closed(client, reader, location))
+    async with asyncio.timeout(60):
+        while len(await (await client.get(f"{reader.url}{location}&offset=-1")).read()) <= 1000:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    await asyncio.to_thread(recorder.kill)
+    body = await asyncio.wait_for(reading, FAILURE_DETECTION_S)
+    assert expected_body(5000).startswith(body)
+    assert len(body) > 1000
+    assert await get_outcome(client, reader, location) == "error"
+
+
+async def test_responses_stay_readable_after_abort_or_node_failure(tmp_path: Path) -> None:
+    async with running_llm() as upstream, proxy_cluster(tmp_path, upstream) as (nodes, client):
         n1, n2, n3 = nodes.values()
         # A response that one node stores can be read and aborted through the others.
         location = await start_request(client, n1, f"{upstream.url}/50/chat")
@@ -125,7 +139,7 @@ async def _abort_and_kill_node(directory: Path) -> None:
         assert await get_outcome(client, n2, location) == "aborted"
         await upstream.client_disconnected.wait()
         # A standalone gateway can proxy too.
-        gateway = ProxyGateway(directory / "gateway", [f"{LOOPBACK}:{node.ports['grpc']}" for node in nodes.values()])
+        gateway = ProxyGateway(tmp_path / "gateway", [f"{LOOPBACK}:{node.ports['grpc']}" for node in nodes.values()])
         gateway.routes = upstream.url
         async with enter_in_thread(running(gateway)):
             location = await start_request(client, gateway, f"{upstream.url}/50/chat")
@@ -141,29 +155,11 @@ async def _abort_and_kill_node(directory: Path) -> None:
         await _kill_recorder(client, upstream, n1, n2)
 
 
-async def _kill_recorder(client: aiohttp.ClientSession, upstream: FakeLlm, recorder: Server, reader: Server) -> None:
-    """Kill a process while it records a response, and check that the response ends with an error."""
-    location = await start_request(client, recorder, f"{upstream.url}/5000/chat")
-    reading = asyncio.create_task(read_until_closed(client, reader, location))
-    async with asyncio.timeout(60):
-        while len(await (await client.get(f"{reader.url}{location}&offset=-1")).read()) <= 1000:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-    await asyncio.to_thread(recorder.kill)
-    body = await asyncio.wait_for(reading, FAILURE_DETECTION_S)
-    assert expected_body(5000).startswith(body)
-    assert len(body) > 1000
-    assert await get_outcome(client, reader, location) == "error"
-
-
-def test_responses_stay_readable_after_abort_or_node_failure(tmp_path: Path) -> None:
-    asyncio.run(_abort_and_kill_node(tmp_path))
-
-
-async def _use_openai_client(directory: Path) -> None:
+async def test_openai_client_works_unmodified(tmp_path: Path) -> None:
     """Use the OpenAI client with no change other than its base URL or transport."""
     from openai import AsyncOpenAI  # Slow to import, and only the nightly tier runs this.
 
-    async with running_llm() as upstream, proxy_cluster(directory, upstream) as (nodes, client):
+    async with running_llm() as upstream, proxy_cluster(tmp_path, upstream) as (nodes, client):
         n1, n2, _ = nodes.values()
         openai = AsyncOpenAI(api_key="sk-none", base_url=f"{n1.url}/x/model/50/v1", max_retries=0)
         chat = openai.chat.completions
@@ -188,11 +184,9 @@ async def _use_openai_client(directory: Path) -> None:
             assert "".join([chunk.choices[0].delta.content or "" async for chunk in completion]) == TEXT
 
 
-def test_openai_client_works_unmodified(tmp_path: Path) -> None:
-    asyncio.run(_use_openai_client(tmp_path))
-
-
-async def _retry_with_model_client(directory: Path, provider: str, route: str) -> None:
+@pytest.mark.parametrize("route", ["transport", "passthrough"])
+@pytest.mark.parametrize("provider", ["openai", "anthropic"])
+async def test_model_client_gets_retry_headers_and_request_ids(tmp_path: Path, provider: str, route: str) -> None:
     sdk = importlib.import_module(provider)  # Slow to import, and only the nightly tier runs this.
     id_header = "x-request-id" if provider == "openai" else "request-id"
 
@@ -200,7 +194,7 @@ async def _retry_with_model_client(directory: Path, provider: str, route: str) -
         return raw_response(status, [("content-type", "application/json"), (id_header, request_id), *headers], b"{}")
 
     async with running_llm() as upstream:
-        node = ProxyNode(directory, ["--in-memory"])
+        node = ProxyNode(tmp_path, ["--in-memory"])
         node.routes = upstream.url
         async with enter_in_thread(running(node)):
             transport = DurableTransport(f"{node.url}/v1/proxy", SECRET) if route == "transport" else None
@@ -226,14 +220,8 @@ async def _retry_with_model_client(directory: Path, provider: str, route: str) -
                 assert upstream.request_count == 3
 
 
-@pytest.mark.parametrize("route", ["transport", "passthrough"])
-@pytest.mark.parametrize("provider", ["openai", "anthropic"])
-def test_model_client_gets_retry_headers_and_request_ids(tmp_path: Path, provider: str, route: str) -> None:
-    asyncio.run(_retry_with_model_client(tmp_path, provider, route))
-
-
-async def _run_concurrent_responses(directory: Path) -> None:
-    async with running_llm() as upstream, proxy_cluster(directory, upstream) as (nodes, client):
+async def test_concurrent_responses_use_bounded_memory(tmp_path: Path) -> None:
+    async with running_llm() as upstream, proxy_cluster(tmp_path, upstream) as (nodes, client):
         upstream.pause_s = 1.0
         n1, n2, _ = nodes.values()
         assert await read_until_closed(
@@ -251,7 +239,3 @@ async def _run_concurrent_responses(directory: Path) -> None:
             f"then {n1.resident_mb() - before:.0f} MiB"
         )
         assert n1.resident_mb() - before < MAX_GROWTH_MIB
-
-
-def test_concurrent_responses_use_bounded_memory(tmp_path: Path) -> None:
-    asyncio.run(_run_concurrent_responses(tmp_path))

@@ -176,15 +176,16 @@ def https_urls(*servers: Server) -> list[str]:
 
 
 @pytest.mark.parametrize("change", ["rotate_certificate", "rotate_signing_key", "rotate_issuer_key"])
-def test_rotation_under_load_fails_no_request(deployment: Deployment, change: str) -> None:
+async def test_rotation_under_load_fails_no_request(deployment: Deployment, change: str) -> None:
     setup, servers, gateway, targets = deployment
     load = Load(setup, targets, https_urls(servers["n1"], gateway))
-    asyncio.run(load.run(getattr(setup, change)))
+    await load.run(getattr(setup, change))
 
 
-def test_rule_change_applies_on_every_node_and_gateway(deployment: Deployment) -> None:
+async def test_rule_change_applies_on_every_node_and_gateway(deployment: Deployment) -> None:
     setup, _, _, targets = deployment
     before = setup.auth_file.read_text()
+    changed, allowed = asyncio.Event(), asyncio.Semaphore(0)
 
     async def append_until_denied(target: str) -> None:
         """Append until permission is denied. Even without a producer, no append may have an unknown outcome."""
@@ -198,7 +199,7 @@ def test_rule_change_applies_on_every_node_and_gateway(deployment: Deployment) -
                     while True:
                         await stream.append(b"x")
 
-    async def main() -> None:
+    try:
         endpoints = [*targets, *setup.urls]
         async with asyncio.TaskGroup() as tasks:
             for target in endpoints:
@@ -207,10 +208,6 @@ def test_rule_change_applies_on_every_node_and_gateway(deployment: Deployment) -
                 await allowed.acquire()
             setup.auth_file.write_text(before.replace('"all:log"', '"read:log"'))
             changed.set()
-
-    changed, allowed = asyncio.Event(), asyncio.Semaphore(0)
-    try:
-        asyncio.run(main())
     finally:
         setup.auth_file.write_text(before)
 

@@ -259,6 +259,51 @@ def cited_docs_exist(source: Source) -> Iterator[Finding]:
             yield source.text.count("\n", 0, citation.start()) + 1, f"{citation[0]} does not exist"
 
 
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def _functions_in_tests(source: Source) -> Iterator[Function]:
+    """Yield the top-level functions and the methods of a file under ``tests/`` that may have nested coroutines."""
+    if not (source.path.startswith("tests/") and source.path.endswith(".py") and "    async def " in source.text):
+        return
+    for statement in source.statements:
+        for function in statement.body if isinstance(statement, ast.ClassDef) else [statement]:
+            if isinstance(function, Function):
+                yield function
+
+
+def _names_in(*nodes: ast.AST) -> set[str]:
+    return {name.id for node in nodes for name in ast.walk(node) if isinstance(name, ast.Name)}
+
+
+def nested_coroutines_are_used(source: Source) -> Iterator[Finding]:
+    """A nested coroutine that nothing refers to never runs, and neither do its assertions. Call it or remove it."""
+    for function in _functions_in_tests(source):
+        for node in function.body:
+            # A decorator may register the function, for example as a route.
+            if not isinstance(node, ast.AsyncFunctionDef) or node.decorator_list:
+                continue
+            if node.name not in _names_in(*(other for other in function.body if other is not node)):
+                yield node.lineno, f"{function.name} never uses {node.name}"
+
+
+def coroutines_are_not_wrapped(source: Source) -> Iterator[Finding]:
+    """Write the test as ``async def``, and select its event loop with the ``loop`` marker. See tests/README.md."""
+    if source.path.startswith("tests/simulation/"):
+        return  # The simulator creates and inspects its own loop.
+    for function in _functions_in_tests(source):
+        coroutines = {node.name for node in function.body if isinstance(node, ast.AsyncFunctionDef)}
+        if not (isinstance(function, ast.FunctionDef) and function.name.startswith("test_") and coroutines):
+            continue
+        *earlier, last = function.body
+        # A test that runs an earlier coroutine needs more than one loop.
+        if _names_in(*(node for node in earlier if not isinstance(node, Function))) & coroutines:
+            continue
+        match last:
+            case ast.Expr(ast.Call(ast.Name() | ast.Attribute(ast.Name()))) if _names_in(last) & coroutines:
+                yield last.lineno, f"{function.name} ends by running a nested coroutine"
+
+
 RULES: tuple[Rule, ...] = (
     pure_code_does_no_io,
     pure_code_has_no_global_state,
@@ -267,6 +312,8 @@ RULES: tuple[Rule, ...] = (
     no_machine_specific_paths,
     no_registry_hosts,
     cited_docs_exist,
+    nested_coroutines_are_used,
+    coroutines_are_not_wrapped,
 )
 
 

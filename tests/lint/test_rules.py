@@ -23,6 +23,8 @@ def test_all_names_listed_as_pure_exist() -> None:
 
 RAFT = f"cluster/{CLUSTER}/raft/core.py"
 PARTLY_PURE = f"client/{CLIENT}/cli/admin.py"
+TEST = "tests/test_a.py"
+NESTED = "def test_a():\n    async def main(): main\n"
 VIOLATIONS: list[tuple[Rule, str, str]] = [
     (rules.pure_code_does_no_io, PARTLY_PURE, "import os\ndef build_bundle(): helper()\ndef helper(): os.getpid()"),
     (rules.pure_code_does_no_io, RAFT, "import asyncio"),
@@ -54,6 +56,10 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (rules.no_registry_hosts, "README.md", "https://pypi." + "org/project/x"),
     (rules.cited_docs_exist, RAFT, "# See docs/" + "design/missing.md."),
     (rules.cited_docs_exist, "helm/a.yaml", "runbook: docs/design/time.md" + "#missing"),
+    (rules.nested_coroutines_are_used, TEST, NESTED),
+    (rules.nested_coroutines_are_used, TEST, f"async {NESTED}    assert True"),
+    (rules.coroutines_are_not_wrapped, TEST, f"{NESTED}    asyncio.run(main())"),
+    (rules.coroutines_are_not_wrapped, TEST, f"{NESTED}    run_script(target, main)"),
 ]
 
 
@@ -68,6 +74,8 @@ def test_every_rule_has_a_violation_and_a_docstring() -> None:
 
 
 VALID = [
+    (TEST, f"async {NESTED}    await main()"),
+    (TEST, f"{NESTED}    simulate(main)\n    simulate(main)"),
     (RAFT, f"from {CLUSTER}.common.ids import Term\nfrom . import log\nfrom {CLUSTER}.raft.log import RaftLog"),
     (RAFT, "from collections.abc import Mapping\nA: Mapping[str, int] = {}\n__all__ = ['A']\nB = (1, *sorted({2}))"),
     (RAFT, "def f(a: frozenset[str]) -> int:\n    return len(a) + sum(1 for x in sorted(a | {''}) if x in a)"),

@@ -1,6 +1,5 @@
 """``DurableTransport`` with httpx and httpx2, against the proxy of a real node."""
 
-import asyncio
 import gzip
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -118,7 +117,8 @@ async def test_returns_retry_after_of_proxy(http: ModuleType) -> None:
     assert (response.status_code, response.headers["retry-after"], response.json()) == (429, "2", {"error": {}})
 
 
-def test_uses_read_timeout_of_request(http: ModuleType) -> None:
+@pytest.mark.loop("asyncio")
+async def test_uses_read_timeout_of_request(http: ModuleType) -> None:
     """Regression: the transport timed out after 90 s, so the request was repeated and paid for twice more."""
     read_timeouts: list[float] = []
 
@@ -126,13 +126,10 @@ def test_uses_read_timeout_of_request(http: ModuleType) -> None:
         read_timeouts.append(request.extensions["timeout"]["read"])
         return http.Response(502)
 
-    async def main() -> None:
-        async with http.AsyncClient(
-            transport=DurableTransport("http://a/v1/proxy", SECRET, transport=http.MockTransport(proxy))
-        ) as client:
-            await client.post("http://model/", timeout=3600)
-
-    asyncio.run(main())
+    async with http.AsyncClient(
+        transport=DurableTransport("http://a/v1/proxy", SECRET, transport=http.MockTransport(proxy))
+    ) as client:
+        await client.post("http://model/", timeout=3600)
     assert read_timeouts == [3600]
 
 

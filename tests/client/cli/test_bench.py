@@ -211,10 +211,10 @@ async def run_bench(transport: InstantTransport, *phases: str) -> int:
     return await cli_bench._bench(make_client(transport), options)
 
 
-def test_uses_unique_streams_with_ttl() -> None:
+async def test_uses_unique_streams_with_ttl() -> None:
     transport = InstantTransport()
-    assert asyncio.run(run_bench(transport)) == 0
-    assert asyncio.run(run_bench(transport)) == 0
+    assert await run_bench(transport) == 0
+    assert await run_bench(transport) == 0
     assert [request.ttl_s for request in transport.created] == [3600, 3600]
     assert len({request.path for request in transport.created}) == 2, "each run uses its own prefix"
     assert transport.deleted == [request.path for request in transport.created]
@@ -222,16 +222,16 @@ def test_uses_unique_streams_with_ttl() -> None:
 
 
 @pytest.mark.parametrize("phases", [("produce", "read"), ("read",)])
-def test_read_phase_reuses_produced_stream(phases: tuple[str, ...]) -> None:
+async def test_read_phase_reuses_produced_stream(phases: tuple[str, ...]) -> None:
     transport = InstantTransport()
-    assert asyncio.run(run_bench(transport, *phases)) == 0
+    assert await run_bench(transport, *phases) == 0
     assert len(transport.created) == len(transport.deleted) == 1
     assert sum(len(request.body) for request, _ in transport.appends) == 4000, "written once"
 
 
-def test_warns_about_stream_that_cannot_be_deleted(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_warns_about_stream_that_cannot_be_deleted(capsys: pytest.CaptureFixture[str]) -> None:
     transport = InstantTransport(delete=errors.UnavailableError("no\x1b leader"))
-    assert asyncio.run(run_bench(transport)) == 1
+    assert await run_bench(transport) == 1
     out, err = capsys.readouterr()
     assert "append" in out, "the results are still printed"
     (path,) = transport.deleted
@@ -249,12 +249,12 @@ def test_warns_about_stream_that_cannot_be_deleted(capsys: pytest.CaptureFixture
         ({"append": errors.StreamFullError("full"), "delete": errors.StreamNotFoundError("gone")}, 1),
     ],
 )
-def test_deletes_stream_that_may_have_been_created(
+async def test_deletes_stream_that_may_have_been_created(
     failures: dict[str, errors.DurableStreamError], deletes: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     transport = InstantTransport(**failures)
     with pytest.raises(errors.DurableStreamError) as raised:
-        asyncio.run(run_bench(transport))
+        await run_bench(transport)
     assert raised.value is next(iter(failures.values()))
     assert len(transport.deleted) == deletes
     assert capsys.readouterr() == ("", "")

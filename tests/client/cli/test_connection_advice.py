@@ -75,13 +75,10 @@ def test_sdk_errors_include_advice(names: dict[str, str], target: str, expected:
         assert expected in str(error)
 
 
-def test_sdk_explains_url_given_as_path(target: str) -> None:
-    async def read() -> None:
+async def test_sdk_explains_url_given_as_path(target: str) -> None:
+    with pytest.raises(BadRequestError, match="is a URL: pass only the part after /v1/stream/"):
         async with Client(target) as client:
             await client.stream("http://localhost:4437/v1/stream/a").read()
-
-    with pytest.raises(BadRequestError, match="is a URL: pass only the part after /v1/stream/"):
-        asyncio.run(read())
 
 
 @pytest.mark.parametrize("path", ["/metrics", "/livez", "/readyz"])

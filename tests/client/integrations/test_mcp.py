@@ -158,11 +158,12 @@ def test_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         importlib.import_module(MODULE)
 
 
-def test_store_without_middleware_names_the_fix() -> None:
+@pytest.mark.loop("asyncio")
+async def test_store_without_middleware_names_the_fix() -> None:
     from durable_streams_client.integrations.mcp import DurableStreamsEventStore
 
     with pytest.raises(RuntimeError, match=r"store\.middleware\(app\)"):
-        asyncio.run(DurableStreamsEventStore(Client()).store_event("1", None))
+        await DurableStreamsEventStore(Client()).store_event("1", None)
 
 
 def test_rejects_invalid_ttl() -> None:

@@ -1,7 +1,8 @@
 """Writer leases in the SDK, against a real node in virtual time: over gRPC, over HTTP, and through a gateway."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -24,33 +25,27 @@ from durable_streams_client.types import RenewLeaseRequest, RenewLeaseResult
 from durable_streams_cluster.common.limits import MAX_PRODUCER_LEASES
 from tests.client.fake_transport import FakeTransport, make_client
 from tests.cluster.gateway.fake_channel import GatewayFixture
-from tests.support.virtual_time_node import simulate, start_node
+from tests.support.virtual_time_node import start_node
 
 JSON = "application/json"
 LEASE = WriterLease(6, "died")
 LONG_S = 30
 
-Script = Callable[[Stream], Awaitable[None]]
+pytestmark = pytest.mark.loop("virtual")
+on_every_route = pytest.mark.parametrize("route", ["grpc", "http", "gateway"])
 
 
-def on_every_route(script: Script) -> Callable[[str], None]:
-    """Turn a script into a test that gets the handle of a JSON stream that does not exist yet."""
-
-    @pytest.mark.parametrize("route", ["grpc", "http", "gateway"])
-    def test(route: str) -> None:
-        async def main() -> None:
-            world = await start_node()
-            gateway = GatewayFixture(world)
-            expiry = asyncio.create_task(world.streams.leases.run())
-            app = gateway.app if route == "gateway" else world.app
-            async with make_client(gateway.transport) if route == "grpc" else Client(app) as client:
-                await script(client.stream("s", content_type=JSON))
-            expiry.cancel()
-            await gateway.aclose()
-
-        simulate(main)
-
-    return test
+@asynccontextmanager
+async def new_stream(route: str) -> AsyncIterator[Stream]:
+    """Yield the handle of a JSON stream that does not exist yet."""
+    world = await start_node()
+    gateway = GatewayFixture(world)
+    expiry = asyncio.create_task(world.streams.leases.run())
+    app = gateway.app if route == "gateway" else world.app
+    async with make_client(gateway.transport) if route == "grpc" else Client(app) as client:
+        yield client.stream("s", content_type=JSON)
+    expiry.cancel()
+    await gateway.aclose()
 
 
 async def contents(stream: Stream) -> tuple[list[Any], bool]:
@@ -59,122 +54,132 @@ async def contents(stream: Stream) -> tuple[list[Any], bool]:
 
 
 @on_every_route
-async def test_idle_producer_keeps_stream_lease_until_it_closes_the_stream(stream: Stream) -> None:
-    await stream.create(lease=LEASE)
-    async with stream.producer() as producer:
+async def test_idle_producer_keeps_stream_lease_until_it_closes_the_stream(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create(lease=LEASE)
+        async with stream.producer() as producer:
+            await asyncio.sleep(LONG_S)
+            assert (await stream.head()).lease_duration_s == LEASE.duration_s
+            await producer.append(1)
+            await producer.close_stream(2, 3)
+        assert isinstance(await producer.wait_stopped(), ClientClosedError)
         await asyncio.sleep(LONG_S)
-        assert (await stream.head()).lease_duration_s == LEASE.duration_s
+        assert await contents(stream) == ([1, 2, 3], True)
+
+
+@on_every_route
+async def test_expired_stream_lease_closes_stream_with_latest_final_message(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create(lease=LEASE)
+        producer = stream.producer()
+        await producer.set_final_message(["a", "list"])
+        producer.abort()
+        await asyncio.sleep(LONG_S)
+        assert await contents(stream) == ([["a", "list"]], True)
+        head = await stream.head()
+        assert (head.lease_expired, head.lease_duration_s) == (True, None)
+        for request in (stream.append(1), stream.renew_lease()):
+            with pytest.raises(LeaseExpiredError) as raised:
+                await request
+            assert (raised.value.closed, raised.value.offset) == (True, head.offset)
+
+
+@on_every_route
+async def test_final_message_can_be_removed(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create(lease=LEASE)
+        async with stream.producer() as producer:
+            await producer.set_final_message(None)
+        await asyncio.sleep(LONG_S)
+        assert await contents(stream) == ([], True)
+
+
+@on_every_route
+async def test_fork_gets_its_own_lease(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create(body=1)
+        fork = await stream.fork("fork", lease=LEASE)
+        await asyncio.sleep(LONG_S)
+        assert (await contents(stream), await contents(fork)) == (([1], False), ([1, "died"], True))
+
+
+@on_every_route
+async def test_idle_producer_learns_that_stream_was_closed(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create(lease=LEASE)
+        producer = stream.producer()
+        await stream.close()
+        assert isinstance(await producer.wait_stopped(), StreamClosedError)
+
+
+@on_every_route
+async def test_released_producer_lease_appends_no_final_message(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create()
+        async with stream.producer("silent", lease=LEASE):
+            await asyncio.sleep(LONG_S)
+        producer = stream.producer(lease=LEASE)
         await producer.append(1)
-        await producer.close_stream(2, 3)
-    assert isinstance(await producer.wait_stopped(), ClientClosedError)
-    await asyncio.sleep(LONG_S)
-    assert await contents(stream) == ([1, 2, 3], True)
+        await producer.release_lease(2)
+        await asyncio.sleep(LONG_S)
+        assert await contents(stream) == ([1, 2], False)
 
 
 @on_every_route
-async def test_expired_stream_lease_closes_stream_with_latest_final_message(stream: Stream) -> None:
-    await stream.create(lease=LEASE)
-    producer = stream.producer()
-    await producer.set_final_message(["a", "list"])
-    producer.abort()
-    await asyncio.sleep(LONG_S)
-    assert await contents(stream) == ([["a", "list"]], True)
-    head = await stream.head()
-    assert (head.lease_expired, head.lease_duration_s) == (True, None)
-    for request in (stream.append(1), stream.renew_lease()):
+async def test_expired_producer_lease_fences_only_its_epoch(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create()
+        producer = stream.producer("p", lease=LEASE)
+        await producer.acquire_lease()
+        producer.abort()
+        await asyncio.sleep(LONG_S)
         with pytest.raises(LeaseExpiredError) as raised:
-            await request
-        assert (raised.value.closed, raised.value.offset) == (True, head.offset)
+            await stream.producer("p", lease=LEASE).acquire_lease()
+        assert not raised.value.closed
+        async with stream.producer("p", auto_claim=True, lease=LEASE) as next_run:
+            await next_run.append(1)
+        assert (next_run.epoch, await contents(stream)) == (1, (["died", 1], False))
 
 
 @on_every_route
-async def test_final_message_can_be_removed(stream: Stream) -> None:
-    await stream.create(lease=LEASE)
-    async with stream.producer() as producer:
-        await producer.set_final_message(None)
-    await asyncio.sleep(LONG_S)
-    assert await contents(stream) == ([], True)
-
-
-@on_every_route
-async def test_fork_gets_its_own_lease(stream: Stream) -> None:
-    await stream.create(body=1)
-    fork = await stream.fork("fork", lease=LEASE)
-    await asyncio.sleep(LONG_S)
-    assert (await contents(stream), await contents(fork)) == (([1], False), ([1, "died"], True))
-
-
-@on_every_route
-async def test_idle_producer_learns_that_stream_was_closed(stream: Stream) -> None:
-    await stream.create(lease=LEASE)
-    producer = stream.producer()
-    await stream.close()
-    assert isinstance(await producer.wait_stopped(), StreamClosedError)
-
-
-@on_every_route
-async def test_released_producer_lease_appends_no_final_message(stream: Stream) -> None:
-    await stream.create()
-    async with stream.producer("silent", lease=LEASE):
+async def test_auto_claim_moves_lease_past_epoch_of_earlier_run(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create()
+        async with stream.producer("p") as first_run:
+            await first_run.append(1)
+        async with stream.producer("p", auto_claim=True, lease=LEASE) as producer:
+            await producer.append(2)
+            await asyncio.sleep(LONG_S)
         await asyncio.sleep(LONG_S)
-    producer = stream.producer(lease=LEASE)
-    await producer.append(1)
-    await producer.release_lease(2)
-    await asyncio.sleep(LONG_S)
-    assert await contents(stream) == ([1, 2], False)
+        assert (producer.epoch, await contents(stream)) == (1, ([1, 2], False))
 
 
 @on_every_route
-async def test_expired_producer_lease_fences_only_its_epoch(stream: Stream) -> None:
-    await stream.create()
-    producer = stream.producer("p", lease=LEASE)
-    await producer.acquire_lease()
-    producer.abort()
-    await asyncio.sleep(LONG_S)
-    with pytest.raises(LeaseExpiredError) as raised:
-        await stream.producer("p", lease=LEASE).acquire_lease()
-    assert not raised.value.closed
-    async with stream.producer("p", auto_claim=True, lease=LEASE) as next_run:
-        await next_run.append(1)
-    assert (next_run.epoch, await contents(stream)) == (1, (["died", 1], False))
-
-
-@on_every_route
-async def test_auto_claim_moves_lease_past_epoch_of_earlier_run(stream: Stream) -> None:
-    await stream.create()
-    async with stream.producer("p") as first_run:
-        await first_run.append(1)
-    async with stream.producer("p", auto_claim=True, lease=LEASE) as producer:
-        await producer.append(2)
+async def test_higher_epoch_takes_over_lease(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create()
+        old = stream.producer("p", auto_claim=True, lease=LEASE)
+        await old.acquire_lease()
+        async with stream.producer("p", epoch=1, lease=LEASE):
+            await old.append(1)
+            assert isinstance(await old.wait_stopped(), ProducerFencedError)
         await asyncio.sleep(LONG_S)
-    await asyncio.sleep(LONG_S)
-    assert (producer.epoch, await contents(stream)) == (1, ([1, 2], False))
+        assert await contents(stream) == ([], False)
 
 
 @on_every_route
-async def test_higher_epoch_takes_over_lease(stream: Stream) -> None:
-    await stream.create()
-    old = stream.producer("p", auto_claim=True, lease=LEASE)
-    await old.acquire_lease()
-    async with stream.producer("p", epoch=1, lease=LEASE):
-        await old.append(1)
-        assert isinstance(await old.wait_stopped(), ProducerFencedError)
-    await asyncio.sleep(LONG_S)
-    assert await contents(stream) == ([], False)
-
-
-@on_every_route
-async def test_reports_why_a_lease_is_unavailable(stream: Stream) -> None:
-    with pytest.raises(InvalidJsonError):
-        await stream.create(lease=WriterLease(5, b"{"))
-    await stream.create()
-    assert isinstance(await stream.producer(renew_stream_lease=True).wait_stopped(), LeaseNotHeldError)
-    with pytest.raises(BadRequestError, match="TypeError"):
-        await stream.producer(lease=WriterLease(5, object())).acquire_lease()
-    for _ in range(MAX_PRODUCER_LEASES):
-        await stream.producer(lease=LEASE).acquire_lease()
-    with pytest.raises(TooManyLeasesError):
-        await stream.producer(lease=LEASE).acquire_lease()
+async def test_reports_why_a_lease_is_unavailable(route: str) -> None:
+    async with new_stream(route) as stream:
+        with pytest.raises(InvalidJsonError):
+            await stream.create(lease=WriterLease(5, b"{"))
+        await stream.create()
+        assert isinstance(await stream.producer(renew_stream_lease=True).wait_stopped(), LeaseNotHeldError)
+        with pytest.raises(BadRequestError, match="TypeError"):
+            await stream.producer(lease=WriterLease(5, object())).acquire_lease()
+        for _ in range(MAX_PRODUCER_LEASES):
+            await stream.producer(lease=LEASE).acquire_lease()
+        with pytest.raises(TooManyLeasesError):
+            await stream.producer(lease=LEASE).acquire_lease()
 
 
 @pytest.mark.parametrize("duration_s", [0.5, 3601, float("nan")])

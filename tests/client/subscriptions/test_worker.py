@@ -9,7 +9,6 @@ from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.worker import ActiveLease
 from durable_streams_client.types import LeaseGrant, LeaseRef, Page, PendingStream
 from tests.client.fake_transport import make_client
-from tests.support.virtual_time_node import simulate
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -23,17 +22,14 @@ class TrimmedStream:
         return Page((b"rest",), offset, "9", True, False, "text/plain")
 
 
-def test_logs_data_trimmed_after_claim(caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
-        session = make_client(TrimmedStream()).session
-        grant = LeaseGrant(LeaseRef("sub", "wake", 1, "token"), (PendingStream("s", False, "1", "9"),), 30.0)
-        lease = ActiveLease(session, Claim(session, grant), {}, 0)
-        page = await lease.read("s")
-        lease.stop_heartbeats()
-        assert page is not None
-        assert page.data == b"rest"
-
-    simulate(main)
+async def test_logs_data_trimmed_after_claim(caplog: pytest.LogCaptureFixture) -> None:
+    session = make_client(TrimmedStream()).session
+    grant = LeaseGrant(LeaseRef("sub", "wake", 1, "token"), (PendingStream("s", False, "1", "9"),), 30.0)
+    lease = ActiveLease(session, Claim(session, grant), {}, 0)
+    page = await lease.read("s")
+    lease.stop_heartbeats()
+    assert page is not None
+    assert page.data == b"rest"
     (record,) = caplog.records
     assert vars(record)["fields"] == {"subscription": "sub", "stream": "s", "from": "1", "to": "5"}
 

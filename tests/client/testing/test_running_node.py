@@ -37,14 +37,11 @@ def test_node_runs_for_duration_of_block() -> None:
     wait_for_exit([node.pid])
 
 
-def test_supports_async_with() -> None:
-    async def main() -> int:
-        async with running_node() as node, Client(node.target) as client:
-            await client.stream("s").create(content_type="text/plain", body="one")
-            assert (await client.stream("s").read()).text() == "one"
-        return node.pid
-
-    wait_for_exit([asyncio.run(main())])
+async def test_supports_async_with() -> None:
+    async with running_node() as node, Client(node.target) as client:
+        await client.stream("s").create(content_type="text/plain", body="one")
+        assert (await client.stream("s").read()).text() == "one"
+    wait_for_exit([node.pid])
 
 
 def test_data_directory_persists_across_runs(tmp_path: Path) -> None:
@@ -83,17 +80,13 @@ def test_kills_node_after_ready_timeout(tmp_path: Path) -> None:
     assert process._child.returncode == -signal.SIGKILL
 
 
-def test_kills_node_when_startup_is_cancelled(tmp_path: Path) -> None:
+async def test_kills_node_when_startup_is_cancelled(tmp_path: Path) -> None:
     process = never_ready(tmp_path)
-
-    async def main() -> None:
-        entering = asyncio.ensure_future(process.__aenter__())
-        await asyncio.sleep(0)
-        entering.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await entering
-
-    asyncio.run(main())
+    entering = asyncio.ensure_future(process.__aenter__())
+    await asyncio.sleep(0)
+    entering.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await entering
     assert process._child.returncode == -signal.SIGKILL
 
 

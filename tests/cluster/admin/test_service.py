@@ -129,9 +129,9 @@ def test_rejects_malformed_request() -> None:
             change_membership(FakeEndpoint(result=MemberChangeResponse.DONE), request)
 
 
-def test_reports_no_leader_before_joining_cluster() -> None:
+async def test_reports_no_leader_before_joining_cluster() -> None:
     endpoint = FakeEndpoint(result=MemberChangeResponse.DONE)
     endpoint.wait_reason = "waiting for n2 to bootstrap"
-    response = asyncio.run(admin_service(WriteOnce(), endpoint).change_membership(ADD_REQUEST))
+    response = await admin_service(WriteOnce(), endpoint).change_membership(ADD_REQUEST)
     assert response.result == MemberChangeResponse.NO_LEADER
     assert response.message == "this node has not joined a cluster yet: waiting for n2 to bootstrap"

@@ -25,7 +25,6 @@ from tests.support.virtual_time_node import (
     content,
     create,
     settle,
-    simulate,
     start_node,
     stream_exists,
 )
@@ -175,8 +174,8 @@ def test_reports_summary_and_metrics() -> None:
 # --- A node with low disk space
 
 
-def test_full_disk_rejects_only_writes_that_consume_space(caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
+async def test_full_disk_rejects_only_writes_that_consume_space(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.WARNING):
         world = await start_node()
         for path in ("s", "t"):
             await world.streams.submit(create(path, ttl_s=100))
@@ -201,9 +200,6 @@ def test_full_disk_rejects_only_writes_that_consume_space(caplog: pytest.LogCapt
         assert not await stream_exists(world, "s"), "streams should still expire"
         assert len(caplog.records) == 1
         assert "below the reserve; rejecting appends and new streams with 507" in caplog.text
-
-    with caplog.at_level(logging.WARNING):
-        simulate(main)
 
 
 async def test_full_disk_acknowledges_duplicate_batch() -> None:
@@ -261,8 +257,8 @@ async def test_rejects_noop_writes_before_they_fill_the_disk() -> None:
     assert isinstance(await world.streams.submit(batch), Appended)
 
 
-def test_accepts_appends_after_space_is_freed(caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
+async def test_accepts_appends_after_space_is_freed(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.INFO):
         world = await start_node()
         await world.streams.submit(create("s"))
         await set_free_space(world, RESERVE - 1)
@@ -271,9 +267,6 @@ def test_accepts_appends_after_space_is_freed(caplog: pytest.LogCaptureFixture) 
         await set_free_space(world, RESERVE * 5 // 4)
         assert isinstance(await world.streams.submit(append("s")), Appended)
         assert "free disk space recovered; accepting appends" in caplog.text
-
-    with caplog.at_level(logging.INFO):
-        simulate(main)
 
 
 async def test_inflight_bytes_count_twice() -> None:

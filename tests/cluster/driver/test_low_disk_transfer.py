@@ -25,7 +25,7 @@ from durable_streams_cluster.replica.messages import ForwardedBatch, RejectReaso
 from durable_streams_cluster.storage.kv import SpaceReport
 from durable_streams_cluster.streams.commands import Delete
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, FakeFollowers, start_leader
-from tests.support.virtual_time_node import append, create, settle, simulate
+from tests.support.virtual_time_node import append, create, settle
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -114,8 +114,8 @@ async def test_full_follower_still_forwards_writes() -> None:
     driver.close()
 
 
-def test_rejects_appends_when_quorum_is_low_on_space(caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
+async def test_rejects_appends_when_quorum_is_low_on_space(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.INFO):
         driver, followers = await start_leader()
         monitor = make_monitor(driver)
         await driver.group.propose(create("s"), 1)
@@ -142,12 +142,9 @@ def test_rejects_appends_when_quorum_is_low_on_space(caplog: pytest.LogCaptureFi
         ]
         driver.close()
 
+
+async def test_full_follower_logs_once_and_reports_to_leader(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO):
-        simulate(main)
-
-
-def test_full_follower_logs_once_and_reports_to_leader(caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
         driver, followers = await start_leader()
         monitor = make_monitor(driver)
         term = Term(driver.replica.core.term + 1)
@@ -174,9 +171,6 @@ def test_full_follower_logs_once_and_reports_to_leader(caplog: pytest.LogCapture
             "disk space recovered; accepting entries from the leader",
         ]
         driver.close()
-
-    with caplog.at_level(logging.INFO):
-        simulate(main)
 
 
 def make_entry(term: Term, index: Index) -> Entry:

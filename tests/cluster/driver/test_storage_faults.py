@@ -116,7 +116,7 @@ async def test_ttl_expires_despite_repeated_crashes() -> None:
     assert not await stream_exists(world, "s")
 
 
-def test_time_is_recorded_only_while_a_ttl_exists() -> None:
+async def test_time_is_recorded_only_while_a_ttl_exists() -> None:
     async def entries(world: World) -> Index:
         before = world.driver.replica.core.log.last
         await asyncio.sleep(30)
@@ -124,16 +124,13 @@ def test_time_is_recorded_only_while_a_ttl_exists() -> None:
         await settle()
         return Index(world.driver.replica.core.log.last - before)
 
-    async def main() -> None:
-        world = await start_node()
-        await world.streams.submit(create("s"))
-        assert await entries(world) == 0
-        await world.streams.submit(create("t", ttl_s=1_000))
-        assert await entries(world) == 1
-        await world.streams.submit(Delete("t"))
-        assert await entries(world) == 0
-
-    simulate(main)
+    world = await start_node()
+    await world.streams.submit(create("s"))
+    assert await entries(world) == 0
+    await world.streams.submit(create("t", ttl_s=1_000))
+    assert await entries(world) == 1
+    await world.streams.submit(Delete("t"))
+    assert await entries(world) == 0
 
 
 async def test_drain_records_cluster_time() -> None:

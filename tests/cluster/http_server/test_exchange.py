@@ -111,17 +111,14 @@ BODY = {"type": "http.response.body"}
         ),
     ],
 )
-def test_transport_writes(method: str, messages: list[Any], writes: list[bytes]) -> None:
-    async def main() -> list[bytes]:
-        transport = RecordingTransport()
-        exchange = make_exchange(transport, method)
-        exchange.more_body = False
-        for message in messages:
-            await exchange.send(message)
-        assert exchange.response_complete
-        return transport.writes
-
-    assert asyncio.run(main()) == writes
+async def test_transport_writes(method: str, messages: list[Any], writes: list[bytes]) -> None:
+    transport = RecordingTransport()
+    exchange = make_exchange(transport, method)
+    exchange.more_body = False
+    for message in messages:
+        await exchange.send(message)
+    assert exchange.response_complete
+    assert transport.writes == writes
 
 
 async def test_blocked_send_does_not_retain_message() -> None:

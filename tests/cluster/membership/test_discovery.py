@@ -12,7 +12,6 @@ from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.transport.handshake import PeerIdentity
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
-from tests.support.virtual_time_node import simulate
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -133,19 +132,16 @@ async def test_ignores_nodes_that_fail_validation() -> None:
     assert transport.discovered == [PeerIdentity("c-1", N3, 3, "empty:3")]
 
 
-def test_reports_conflict_while_seed_belongs_to_another_cluster(
+async def test_reports_conflict_while_seed_belongs_to_another_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def main() -> None:
-        rpc, transport = FakeRpcClient({"other:3": BootstrapInfo(N3, 3, "c-2", bootstrapped=True)}), FakeTransport()
-        discovery = start_discovery(["other:3"], rpc, transport)
-        await asyncio.sleep(10)
-        assert set(transport.conflicts) == {caplog.records[0].fields["error"]}  # type: ignore[attr-defined]
-        rpc.listening["other:3"] = BootstrapInfo(N3, 33, "c-1", bootstrapped=True)  # The node was wiped and has joined.
-        await discovery
-        assert not transport.conflicts[-1]
-
-    simulate(main)
+    rpc, transport = FakeRpcClient({"other:3": BootstrapInfo(N3, 3, "c-2", bootstrapped=True)}), FakeTransport()
+    discovery = start_discovery(["other:3"], rpc, transport)
+    await asyncio.sleep(10)
+    assert set(transport.conflicts) == {caplog.records[0].fields["error"]}  # type: ignore[attr-defined]
+    rpc.listening["other:3"] = BootstrapInfo(N3, 33, "c-1", bootstrapped=True)  # The node was wiped and has joined.
+    await discovery
+    assert not transport.conflicts[-1]
     (error,) = (record.fields["error"] for record in caplog.records)  # type: ignore[attr-defined]
     assert "seed address other:3 belongs to cluster c-2, but this node belongs to cluster c-1" in error
 

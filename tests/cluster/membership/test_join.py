@@ -22,7 +22,6 @@ from durable_streams_cluster.transport.rpc_codec import (
     members_to_wire,
 )
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
-from tests.support.virtual_time_node import simulate
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -381,8 +380,8 @@ def logged_reasons(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [getattr(record, "fields", {}).get("reason", record.getMessage()) for record in caplog.records]
 
 
-def test_logs_initial_cluster_mismatch_once(caplog: pytest.LogCaptureFixture) -> None:
-    async def main() -> None:
+async def test_logs_initial_cluster_mismatch_once(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.INFO):
         net = FakeNetwork()
         one, two = Node(net, N1, 1), Node(net, N2, 2, {N1: "host:1", N2: "host:2"})
         async with killed_on_exit(one, two):
@@ -397,13 +396,10 @@ def test_logs_initial_cluster_mismatch_once(caplog: pytest.LogCaptureFixture) ->
             three = Node(net, N3, 3)
             await wait_until_joined(one, two, three.start())
 
-    with caplog.at_level(logging.INFO):
-        simulate(main)
-
 
 @pytest.mark.parametrize("wiped", [True, False])
-def test_logs_alternating_wait_reasons_once_each(caplog: pytest.LogCaptureFixture, *, wiped: bool) -> None:
-    async def main() -> None:
+async def test_logs_alternating_wait_reasons_once_each(caplog: pytest.LogCaptureFixture, *, wiped: bool) -> None:
+    with caplog.at_level(logging.INFO):
         net = FakeNetwork()
         nodes = three_nodes(net)
         for node in nodes:
@@ -419,9 +415,6 @@ def test_logs_alternating_wait_reasons_once_each(caplog: pytest.LogCaptureFixtur
             assert {"cannot join via host:1: no leader", "cannot join via host:2: no leader"} < set(
                 logged_reasons(caplog)
             )
-
-    with caplog.at_level(logging.INFO):
-        simulate(main)
 
 
 async def test_logged_wait_reasons_are_bounded() -> None:

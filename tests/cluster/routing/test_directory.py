@@ -70,10 +70,11 @@ async def test_no_client_can_name_or_list_the_directory() -> None:
         assert (await deployment.shards[1].router.list_streams("", "", 10)).streams == []
 
 
-def test_file_keeps_the_directory_and_ignores_damage(tmp_path: Path) -> None:
+@pytest.mark.loop("asyncio")
+async def test_file_keeps_the_directory_and_ignores_damage(tmp_path: Path) -> None:
     file = DirectoryFile(tmp_path)
     assert file.load() is None
-    asyncio.run(file.store(DIRECTORY))
+    await file.store(DIRECTORY)
     assert file.load() == DIRECTORY
     (tmp_path / "directory").write_bytes(b"{\xff")
     assert file.load() is None

@@ -42,7 +42,7 @@ def write_corrupt_member(path: Path, peers: tuple[tuple[NodeId, str], ...]) -> C
     return CorruptData("log was rolled back")
 
 
-def test_marks_corrupt_store_even_if_repair_must_wait(tmp_path: Path) -> None:
+async def test_marks_corrupt_store_even_if_repair_must_wait(tmp_path: Path) -> None:
     """Regression: without the marker, the next start accepted the store, because a stale store looks intact."""
     corruption = write_corrupt_member(tmp_path, ((N2, "host:2"),))
     for number in (1, 2):
@@ -52,23 +52,23 @@ def test_marks_corrupt_store_even_if_repair_must_wait(tmp_path: Path) -> None:
         with pytest.raises(
             StorageError, match=r"stores quarantine-1 and quarantine-2.*Next step: .*remove these directories"
         ):
-            asyncio.run(open_node(config_for(tmp_path), NO_SECURITY, Metrics()))
+            await open_node(config_for(tmp_path), NO_SECURITY, Metrics())
     (tmp_path / "quarantine-1").rmdir()
-    node = asyncio.run(open_node(config_for(tmp_path), NO_SECURITY, Metrics()))
+    node = await open_node(config_for(tmp_path), NO_SECURITY, Metrics())
     assert "log was rolled back" in node._check_cluster()[1]
 
 
-def test_marks_stale_single_node_directory_once_it_has_peers(tmp_path: Path) -> None:
+async def test_marks_stale_single_node_directory_once_it_has_peers(tmp_path: Path) -> None:
     corruption = write_corrupt_member(tmp_path, ())
     assert open_store.mark_corrupt(config_for(tmp_path), corruption) is None
     quarantine.check_not_marked(tmp_path)
     assert open_store.mark_corrupt(config_for(tmp_path), corruption, has_peers=True) is not None
     for settings in ({}, {"initial-cluster": "n1=host:1"}):
         with pytest.raises(CorruptData, match=r"Next step: start this node with --join .*log was rolled back"):
-            asyncio.run(open_node(config_for(tmp_path, **settings), NO_SECURITY, Metrics()))
+            await open_node(config_for(tmp_path, **settings), NO_SECURITY, Metrics())
     for settings in ({"join": "host:2"}, {"initial-cluster": THREE}):
         assert isinstance(
-            asyncio.run(open_node(config_for(tmp_path, **settings), NO_SECURITY, Metrics()))._store,
+            (await open_node(config_for(tmp_path, **settings), NO_SECURITY, Metrics()))._store,
             open_store.CorruptStore,
         )
     with pytest.raises(CorruptData, match=r"^log was rolled back$"):

@@ -17,7 +17,7 @@ from durable_streams_cluster.streams.commands import Append, Compact, CompactedR
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound
 from tests.support.records import end_positions
-from tests.support.virtual_time_node import World, append, create, simulate, start_node
+from tests.support.virtual_time_node import World, append, create, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -152,10 +152,11 @@ async def check_since(world: World, path: str, forward: Page) -> None:
     max_bytes=st.sampled_from([None, 1, 70]),
     slice_cost=st.sampled_from([1, seek.SLICE_COST]),
 )
-def test_bounded_reads_agree_with_forward_read(
+async def test_bounded_reads_agree_with_forward_read(
     *, operations: list[str], seed: int, content_type: str, count: int, max_bytes: int | None, slice_cost: int
 ) -> None:
-    async def main() -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(seek, "SLICE_COST", slice_cost)
         world = await start_node()
         history = History(world, Random(seed), content_type)
         await history.run(operations)
@@ -165,10 +166,6 @@ def test_bounded_reads_agree_with_forward_read(
             await check_limited_paging(world, path, forward, count)
             await check_tail(world, path, forward, count)
             await check_since(world, path, forward)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(seek, "SLICE_COST", slice_cost)
-        simulate(main)
 
 
 async def start_with_appends(count: int) -> World:

@@ -28,7 +28,7 @@ def test_reports_task_stacks_and_process_info() -> None:
     assert info["open_files"] < info["open_files_limit"]
 
 
-def test_truncates_long_reports_and_captures_errors() -> None:
+async def test_truncates_long_reports_and_captures_errors() -> None:
     def broken() -> str:
         raise RuntimeError("no disk")
 
@@ -38,7 +38,7 @@ def test_truncates_long_reports_and_captures_errors() -> None:
         "odd": lambda: "\ud800",
         "broken": broken,
     }
-    reports = asyncio.run(collect_reports(generators, {}))
+    reports = await collect_reports(generators, {})
     assert reports["log.txt"].startswith("...\n")
     assert reports["log.txt"].endswith("\u00e9new")
     assert len(reports["log.txt"].encode()) <= MAX_REPORT_BYTES + 10

@@ -187,7 +187,7 @@ def test_quota_counts_streams_on_all_shards(deployment: Deployment) -> None:
         wait_until(lambda: all(create_extra(url) == 201 for url in deployment.urls), "the quota was not freed")
 
 
-def test_heartbeats_keep_leases_alive_on_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:
+async def test_heartbeats_keep_leases_alive_on_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:
     name, target = route
 
     async def check(client: Client, path: str) -> None:
@@ -200,11 +200,8 @@ def test_heartbeats_keep_leases_alive_on_all_shards(deployment: Deployment, rout
             await producer.close_stream("done")
         assert await read_until_closed(held) == ["done"]
 
-    async def main() -> None:
-        async with connect(deployment, target) as client:
-            await asyncio.gather(*(check(client, path) for path in deployment.paths(f"lease/{name}")))
-
-    asyncio.run(main())
+    async with connect(deployment, target) as client:
+        await asyncio.gather(*(check(client, path) for path in deployment.paths(f"lease/{name}")))
 
 
 class Room(StateSchema):
@@ -222,9 +219,10 @@ async def test_state_replicates_between_endpoints_on_all_shards(deployment: Depl
                 assert dict(remote[Room.users]) == {"ann": {"id": "ann", "room": path}}
 
 
-def test_yjs_edits_and_awareness_reach_every_endpoint(deployment: Deployment) -> None:
+async def test_yjs_edits_and_awareness_reach_every_endpoint(deployment: Deployment) -> None:
     options: dict[str, Any] = {"token": deployment.token(), "tls": deployment.tls}
     services = [f"{url}/v1/yjs/test" for url in deployment.urls]
+    ticks = itertools.count()
 
     async def check(name: str) -> None:
         docs = [Doc[Any]() for _ in services]
@@ -245,15 +243,11 @@ def test_yjs_edits_and_awareness_reach_every_endpoint(deployment: Deployment) ->
         async with YjsDocument(services[0], name, **options) as document:
             assert sorted(str((await document.read()).get("text", type=Text))) == list("0123")
 
-    async def main() -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            await asyncio.gather(*(check(f"document-{number}") for number in range(8)))
-
-    ticks = itertools.count()
-    asyncio.run(main())
+    async with asyncio.timeout(TIMEOUT_S):
+        await asyncio.gather(*(check(f"document-{number}") for number in range(8)))
 
 
-def test_any_endpoint_serves_response_that_another_records(deployment: Deployment) -> None:
+async def test_any_endpoint_serves_response_that_another_records(deployment: Deployment) -> None:
     def record_and_read(upstream_url: str, recorder: str, reader: str) -> bytes:
         with deployment.http(deployment.token()) as http:
             headers = {"upstream-url": f"{upstream_url}/3", "upstream-method": "POST"}
@@ -266,10 +260,7 @@ def test_any_endpoint_serves_response_that_another_records(deployment: Deploymen
                 if "stream-closed" in page.headers:
                     return body
 
-    async def main() -> None:
-        async with running_llm() as upstream:
-            # Response IDs are random, so twelve responses almost certainly use several shards.
-            for recorder, reader in itertools.permutations(deployment.urls, 2):
-                assert await asyncio.to_thread(record_and_read, upstream.url, recorder, reader) == expected_body(3)
-
-    asyncio.run(main())
+    async with running_llm() as upstream:
+        # Response IDs are random, so twelve responses almost certainly use several shards.
+        for recorder, reader in itertools.permutations(deployment.urls, 2):
+            assert await asyncio.to_thread(record_and_read, upstream.url, recorder, reader) == expected_body(3)

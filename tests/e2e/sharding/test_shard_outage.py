@@ -148,10 +148,10 @@ def break_quorum(cluster: LocalCluster, supervisor: Process, shard: int, *, rest
 
 
 @pytest.mark.parametrize(("down", "restart_survivor"), [(0, True), (2, False)], ids=["directory-shard", "other-shard"])
-def test_only_streams_of_shard_without_quorum_are_unavailable(
+async def test_only_streams_of_shard_without_quorum_are_unavailable(
     tmp_path: Path, down: int, restart_survivor: bool
 ) -> None:
-    async def main(cluster: LocalCluster, supervisor: Process, urls: list[str]) -> None:
+    with cluster_with_gateway(tmp_path) as (cluster, supervisor, urls):
         existing, missing = cluster.path_on(down, "existing"), cluster.path_on(down, "missing")
         # A connection per request spreads the requests over all processes behind a node's address.
         limits = httpx.Limits(max_keepalive_connections=0)
@@ -188,6 +188,3 @@ def test_only_streams_of_shard_without_quorum_are_unavailable(
                     assert page.json() == ["before"]
                 for load in traffic:
                     load.is_stopping = True
-
-    with cluster_with_gateway(tmp_path) as (cluster, supervisor, urls):
-        asyncio.run(main(cluster, supervisor, urls))

@@ -267,24 +267,21 @@ def test_prune_keeps_files_of_concurrent_backup(tmp_path: Path, monkeypatch: pyt
     assert operations.verify_backups(backups, repository, lambda *_: None) == []
 
 
-def test_rate_limit_allows_no_burst(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> list[float]:
-        loop = asyncio.get_running_loop()
-        now, slept = [100.0], list[float]()
-        monkeypatch.setattr(loop, "time", lambda: now[0])
+async def test_rate_limit_allows_no_burst(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = asyncio.get_running_loop()
+    now, slept = [100.0], list[float]()
+    monkeypatch.setattr(loop, "time", lambda: now[0])
 
-        async def sleep(seconds: float) -> None:
-            slept.append(round(seconds, 3))
-            now[0] += max(0.0, seconds)
+    async def sleep(seconds: float) -> None:
+        slept.append(round(seconds, 3))
+        now[0] += max(0.0, seconds)
 
-        monkeypatch.setattr(operations, "_sleep", sleep)
-        limiter = operations.RateLimiter(3)
-        for _ in range(3):
-            await limiter.throttle(3)
-            now[0] += 10 * (len(slept) == 1)  # Storing the first chunk is slow, which must not allow a burst.
-        return slept
-
-    assert asyncio.run(main()) == [1.0, 1.0, 1.0]
+    monkeypatch.setattr(operations, "_sleep", sleep)
+    limiter = operations.RateLimiter(3)
+    for _ in range(3):
+        await limiter.throttle(3)
+        now[0] += 10 * (len(slept) == 1)  # Storing the first chunk is slow, which must not allow a burst.
+    assert slept == [1.0, 1.0, 1.0]
 
 
 def test_verify_respects_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,5 @@
 """Conversion of the corpus as the OpenAI and Anthropic clients deliver it, with their accumulators as an oracle."""
 
-import asyncio
 import json
 from typing import Any
 
@@ -11,7 +10,7 @@ import pytest
 
 from durable_streams_client.ai import ui_message_chunks
 from tests.client.ai.corpus import STREAMS, ProviderStream
-from tests.client.ai.providers.pages import Part, build_ui_message, collect
+from tests.client.ai.providers.pages import build_ui_message, collect
 
 HELPER_STREAMS = (
     "chat_openai_text",
@@ -43,26 +42,19 @@ def open_api(stream: ProviderStream) -> tuple[Any, dict[str, Any]]:
 
 
 @pytest.mark.parametrize("stream", [stream for stream in STREAMS if not stream.error], ids=lambda stream: stream.name)
-def test_converts_client_events(stream: ProviderStream) -> None:
-    async def main() -> list[Part]:
-        api, request = open_api(stream)
-        chunks, _ = await collect(ui_message_chunks(await api.create(**request, stream=True)))
-        return build_ui_message(chunks)
-
-    assert asyncio.run(main()) == stream.parts
+async def test_converts_client_events(stream: ProviderStream) -> None:
+    api, request = open_api(stream)
+    chunks, _ = await collect(ui_message_chunks(await api.create(**request, stream=True)))
+    assert build_ui_message(chunks) == stream.parts
 
 
 @pytest.mark.parametrize("name", HELPER_STREAMS)
-def test_stream_helper_yields_same_content_as_its_accumulator(name: str) -> None:
+async def test_stream_helper_yields_same_content_as_its_accumulator(name: str) -> None:
     stream = next(stream for stream in STREAMS if stream.name == name)
-
-    async def main() -> tuple[list[Part], tuple[str, list[Any]]]:
-        api, request = open_api(stream)
-        async with api.stream(**request) as events:
-            chunks, _ = await collect(ui_message_chunks(events))
-            return build_ui_message(chunks), await read_accumulated(name, events)
-
-    parts, (text, inputs) = asyncio.run(main())
+    api, request = open_api(stream)
+    async with api.stream(**request) as events:
+        chunks, _ = await collect(ui_message_chunks(events))
+        parts, (text, inputs) = build_ui_message(chunks), await read_accumulated(name, events)
     assert parts == stream.parts
     assert "".join(part.get("text", "") for part in parts) == text
     assert [part["input"] for part in parts if "input" in part] == inputs

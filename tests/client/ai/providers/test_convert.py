@@ -35,8 +35,8 @@ def select(events: list[Chunk], event_type: str) -> list[Chunk]:
 
 
 @each_stream
-def test_builds_expected_ui_message(stream: ProviderStream) -> None:
-    chunks, error = asyncio.run(collect(ui_message_chunks(stream.source(), "m")))
+async def test_builds_expected_ui_message(stream: ProviderStream) -> None:
+    chunks, error = await collect(ui_message_chunks(stream.source(), "m"))
     assert chunks[0] == {"type": "start", "messageId": "m"}
     assert build_ui_message(chunks) == stream.parts
     if stream.error:
@@ -125,19 +125,19 @@ def test_generated_call_ids_differ_between_responses() -> None:
     assert len({event["toolCallId"] for event in select(events, "TOOL_CALL_START")}) == 4
 
 
-def test_source_failure_fails_open_calls_and_propagates() -> None:
+async def test_source_failure_fails_open_calls_and_propagates() -> None:
     chunks: list[Chunk] = []
 
     async def source() -> AsyncIterator[Any]:
         yield BY_NAME["chat_gemini_tools"].events[0]
         raise ConnectionResetError
 
-    async def main() -> None:
+    async def convert() -> None:
         async for chunk in ui_message_chunks(source()):
             chunks.append(chunk)  # noqa: PERF401  # Keeps a partial result.
 
     with pytest.raises(ConnectionResetError):
-        asyncio.run(main())
+        await convert()
     assert [part["error"] for part in build_ui_message(chunks)] == [True, True]
 
 

@@ -11,7 +11,7 @@ from durable_streams_client.types import Offset
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 
-def test_receiving_data_triggers_no_ping() -> None:
+async def test_receiving_data_triggers_no_ping() -> None:
     """Regression: on a narrow link, the ping that sizes the window timed out and closed a healthy connection."""
     events: list[Event] = []
     connections: list[asyncio.Transport] = []
@@ -34,16 +34,13 @@ def test_receiving_data_triggers_no_ping() -> None:
                     self._h2.send_headers(event.stream_id, [("grpc-status", "0")], end_stream=True)
             self._transport.write(self._h2.data_to_send())
 
-    async def main() -> None:
-        async with await asyncio.get_running_loop().create_server(PageServer, "127.0.0.1", 0) as server:
-            transport = GrpcTransport([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"])
-            try:
-                for _ in range(3):  # A ping for the first response would arrive before the last request.
-                    assert (await transport.read("s", Offset("-1"), 0, 60)).up_to_date
-            finally:
-                await transport.aclose()
-                for connection in connections:
-                    connection.abort()
-
-    asyncio.run(main())
+    async with await asyncio.get_running_loop().create_server(PageServer, "127.0.0.1", 0) as server:
+        transport = GrpcTransport([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"])
+        try:
+            for _ in range(3):  # A ping for the first response would arrive before the last request.
+                assert (await transport.read("s", Offset("-1"), 0, 60)).up_to_date
+        finally:
+            await transport.aclose()
+            for connection in connections:
+                connection.abort()
     assert not [event for event in events if isinstance(event, PingReceived)]
