@@ -6,6 +6,7 @@ early if the node's memory grows by more than --ceiling.
 """
 
 import argparse
+import asyncio
 import contextlib
 import dataclasses
 import json
@@ -21,9 +22,11 @@ from typing import Any
 
 from benchmarks.abuse import scenarios as s
 from benchmarks.abuse.monitor import MemorySampler, scrape_rejections
-from benchmarks.abuse.wire import Client, encode_get, encode_write
-from tests.support.server_process import ROOT, Server, running
+from benchmarks.loadgen import pipelined
+from tests.support.raw_http import Connection, RequestError
+from tests.support.server_process import LOOPBACK, ROOT, Server, running
 
+TEXT, BINARY = "text/plain", "application/octet-stream"
 RECOVERY_FACTOR = 1.5
 """The node has recovered when its append p99 is at most this multiple of the baseline p99."""
 
@@ -72,21 +75,21 @@ class HotStreamWriter(threading.Thread):
 
     def __init__(self, port: int, size: int, rate: float) -> None:
         super().__init__(daemon=True)
-        self.client, self.body, self.rate = Client(port), b"w" * size, rate
+        self.port, self.body, self.rate = port, b"w" * size, rate
         self.stop_event = threading.Event()
-        self.failed = 0
 
     def run(self) -> None:
-        while not self.stop_event.wait(1 / self.rate):
-            try:
-                self.failed += self.client.request(encode_write(s.HOT, self.body))[0] != 204
-            except OSError:
-                self.failed += 1
+        asyncio.run(self._write())
+
+    async def _write(self) -> None:
+        with contextlib.closing(Connection(LOOPBACK, self.port)) as connection:
+            while not await asyncio.to_thread(self.stop_event.wait, 1 / self.rate):
+                with contextlib.suppress(RequestError):
+                    await connection.request("POST", f"/v1/stream/{s.HOT}", {"content-type": TEXT}, self.body)
 
     def stop(self) -> None:
         self.stop_event.set()
         self.join()
-        self.client.close()
 
 
 def parse_args() -> argparse.Namespace:
@@ -104,43 +107,38 @@ def parse_args() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def create_streams(port: int, *paths: str) -> None:
+async def create_streams(port: int, *paths: str) -> None:
     """Create empty streams."""
-    client = Client(port)
-    for path in paths:
-        content_type = "application/octet-stream" if path == s.LARGE else "text/plain"
-        assert client.request(encode_write(path, b"", "PUT", content_type))[0] == 201
-    client.close()
+    with contextlib.closing(Connection(LOOPBACK, port)) as connection:
+        for path in paths:
+            headers = {"content-type": BINARY if path == s.LARGE else TEXT}
+            assert (await connection.request("PUT", f"/v1/stream/{path}", headers)).status == 201
 
 
-def fill_streams(port: int) -> str:
+async def fill_streams(port: int) -> str:
     """Create and fill the streams. Return the generation prefix of their offsets."""
-    create_streams(port, s.PAGES, s.SMALL, s.LARGE, s.HOT, s.CONTROL)
-    client = Client(port)
-    for path, appends, size in ((s.PAGES, s.PAGE_APPENDS, s.PAGE_BYTES), (s.SMALL, s.SMALL_APPENDS, s.SMALL_BYTES)):
-        request = encode_write(path, b"." * size)
-        for _ in range(0, appends, 25):
-            client.open().sendall(request * 25)
-            for _ in range(25):
-                assert client._read_response()[0] == 204
-    for _ in range(s.LARGE_APPENDS):
-        body = b"." * s.LARGE_BYTES
-        status, headers, _ = client.request(encode_write(s.LARGE, body, content_type="application/octet-stream"))
-        assert status == 204, status
-    client.close()
-    return headers["stream-next-offset"].partition("_")[0]
+    await create_streams(port, s.PAGES, s.SMALL, s.LARGE, s.HOT, s.CONTROL)
+    for path, content_type, appends, size in (
+        (s.PAGES, TEXT, s.PAGE_APPENDS, s.PAGE_BYTES),
+        (s.SMALL, TEXT, s.SMALL_APPENDS, s.SMALL_BYTES),
+        (s.LARGE, BINARY, s.LARGE_APPENDS, s.LARGE_BYTES),
+    ):
+        request = pipelined.encode_request("POST", f"/v1/stream/{path}", content_type, b"." * size)
+        depth = 1 if path == s.LARGE else pipelined.PIPELINE_DEPTH
+        await pipelined.send(port, [request] * appends, 1, pipelined.Progress(), depth)
+    with contextlib.closing(Connection(LOOPBACK, port)) as connection:
+        return (await connection.request("HEAD", f"/v1/stream/{s.LARGE}")).offset.partition("_")[0]
 
 
-def warm_caches(port: int) -> None:
+async def warm_caches(port: int) -> None:
     """Read all data once, so that the storage caches do not grow during the attack."""
-    client = Client(port)
-    for path in (s.PAGES, s.SMALL, s.LARGE):
-        offset, done = s.START, False
-        while not done:
-            status, headers, _ = client.request(encode_get(path, f"offset={offset}"))
-            assert status == 200, status
-            offset, done = headers["stream-next-offset"], "stream-up-to-date" in headers
-    client.close()
+    with contextlib.closing(Connection(LOOPBACK, port)) as connection:
+        for path in (s.PAGES, s.SMALL, s.LARGE):
+            offset, done = s.START, False
+            while not done:
+                response = await connection.request("GET", f"/v1/stream/{path}?offset={offset}")
+                assert response.status == 200, response.status
+                offset, done = response.offset, response.up_to_date
 
 
 @dataclasses.dataclass
@@ -286,7 +284,7 @@ def prepared_data_dir() -> Iterator[tuple[Path, str]]:
     cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="attack-", dir=cache) as directory:
         with running(Server(Path(directory))) as server:
-            generation = fill_streams(server.ports["http"])
+            generation = asyncio.run(fill_streams(server.ports["http"]))
         yield Path(directory), generation
 
 
@@ -300,7 +298,7 @@ def main() -> int:
             if options.only and name not in options.only:
                 continue
             with running(Server(directory)) as server:
-                warm_caches(server.ports["http"])
+                asyncio.run(warm_caches(server.ports["http"]))
                 results.append(run_attack(server, name, groups, options))
             print(name, f"{results[-1].growth_mb:.0f} MB", file=sys.stderr, flush=True)
     if options.out:

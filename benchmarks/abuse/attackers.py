@@ -19,12 +19,12 @@ import sys
 import time
 from typing import Any
 
-from benchmarks.abuse.wire import HOST, encode_get
-
+HOST = "127.0.0.1"
 RECONNECT_DELAY_S = 1.0
 """Delay before a closed connection is reopened."""
 RECEIVE_BUFFER_BYTES = 4096
 POST = b"POST /v1/stream/attack/none HTTP/1.1\r\nhost: a\r\ncontent-type: text/plain\r\n"
+GET = "GET /v1/stream/{}?{} HTTP/1.1\r\nhost: a\r\n\r\n"
 REQUESTS_BY_KIND = {
     "request-line": b"GET /v1/stream/hal",
     "headers": b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n"
@@ -33,7 +33,7 @@ REQUESTS_BY_KIND = {
     "no-body": POST + b"content-length: 1000\r\n\r\n",
     "fat-body": POST + b"content-length: 16000000\r\n\r\n" + b"z" * 4_000_000,
     "dribble": POST + b"content-length: 16000000\r\n\r\n" + b"z" * 100_000,
-    "pipelined": encode_get("attack/hot", "offset=now&live=sse")
+    "pipelined": GET.format("attack/hot", "offset=now&live=sse").encode()
     + (b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n" + b"b: c\r\n" * 90 + b"\r\n") * 31,
     "huge-head": b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n" + (b"x: " + b"y" * 1000 + b"\r\n") * 20_000,
 }
@@ -70,7 +70,7 @@ class HostileConnection:
             raise OSError("cannot connect")
         if self.group.kind == "reader":
             path, query = self.group.targets[self.index % len(self.group.targets)]
-            self.unsent = memoryview(encode_get(path, query))
+            self.unsent = memoryview(GET.format(path, query).encode())
         else:
             self.unsent = memoryview(REQUESTS_BY_KIND[self.group.kind])
         self.has_response = False

@@ -7,90 +7,99 @@ waits for its own SSE reader to receive the marker. For each line on standard in
 previous line, in milliseconds.
 """
 
+import asyncio
 import json
 import select
-import socket
 import sys
 import time
+from collections.abc import AsyncGenerator
 
-from benchmarks.abuse.wire import Client, dial, encode_get, encode_write
+from tests.support.raw_http import Connection, RequestError, Response
+from tests.support.server_process import LOOPBACK
 
 PERIOD_S = 0.02
-TIMEOUT_S = 20.0
 OPERATIONS = ("append", "read", "delivery")
+TEXT = {"content-type": "text/plain"}
 
 
 class SseReader:
-    """An SSE reader of one stream that looks for markers. The caller reopens it when its response ends."""
+    """An SSE reader of one stream that looks for markers."""
 
-    def __init__(self, port: int, path: str) -> None:
-        self.port, self.path = port, path
-        self.socket: socket.socket | None = None
-        self.buffer = b""
-        self.opened = 0
+    def __init__(self, port: int, target: str) -> None:
+        self._connection, self._target = Connection(LOOPBACK, port), target
+        self._chunks: AsyncGenerator[Response, None] | None = None
 
-    def open(self) -> None:
-        self.socket = dial(self.port)
-        self.socket.sendall(encode_get(self.path, "offset=now&live=sse"))
-        self.buffer = b""
-        self.opened += 1
-        while b"upToDate" not in self.buffer:
-            self.receive(TIMEOUT_S)
-            if self.socket is None:
-                raise EOFError(f"cannot open an SSE read of {self.path}: received {self.buffer[:200]!r}")
+    async def ensure_open(self) -> None:
+        """Start reading at the tail, unless the previous response is still open."""
+        if self._chunks is None:
+            self._chunks = self._connection.stream(f"{self._target}?offset=now&live=sse")
+            if not await self.wait_for(b"upToDate"):
+                raise EOFError(f"cannot open an SSE read of {self._target}")
 
-    def receive(self, timeout_s: float) -> None:
-        """Read the available data. Keep the end of the previous data, which may hold the start of a marker."""
-        assert self.socket is not None
-        if not select.select([self.socket], [], [], timeout_s)[0]:
-            return
-        data = self.socket.recv(1 << 20)
-        self.buffer = self.buffer[-4096:] + data
-        if not data or self.buffer.endswith(b"\r\n0\r\n\r\n"):
-            self.socket.close()
-            self.socket = None
+    async def wait_for(self, marker: bytes) -> bool:
+        """Read until ``marker`` arrives. Return False if the response ends first."""
+        chunks, self._chunks, received = self._chunks, None, b""
+        assert chunks is not None
+        async for chunk in chunks:
+            # The end of the previous chunk may hold the start of the marker.
+            if marker in (received := received[-len(marker) :] + chunk.body):
+                self._chunks = chunks
+                return True
+        return False
 
 
 class ControlClient:
     def __init__(self, port: int, control_path: str, hot_path: str) -> None:
-        self.client, self.sse_reader = Client(port), SseReader(port, hot_path)
-        self.control_path, self.hot_path = control_path, hot_path
+        self.control_target, self.hot_target = f"/v1/stream/{control_path}", f"/v1/stream/{hot_path}"
+        self.connection, self.sse_reader = Connection(LOOPBACK, port), SseReader(port, self.hot_target)
         self.cycle_count = 0
         self.latencies_s: dict[str, list[float]] = {}
         self.failed: dict[str, int] = {}
-        _, headers, _ = self.client.request(encode_get(control_path, "offset=now"))
-        self.offset = headers["stream-next-offset"]
+        self.offset = ""
 
-    def run_cycle(self) -> None:
+    async def run(self) -> None:
+        """Run cycles and print reports until standard input closes."""
+        self.offset = (await self.connection.request("HEAD", self.control_target)).offset
+        due = time.perf_counter()
+        while True:
+            due = max(due + PERIOD_S, time.perf_counter())
+            try:
+                await self._run_cycle()
+            except RequestError as error:
+                self._count_failure(type(error).__name__, 0)
+                await asyncio.sleep(0.1)
+            await asyncio.sleep(due - time.perf_counter())
+            while select.select([sys.stdin], [], [], 0)[0]:
+                if not sys.stdin.readline():
+                    return
+                print(json.dumps(self.report()), flush=True)
+
+    async def _run_cycle(self) -> None:
         self.cycle_count += 1
         body = b"%08d" % self.cycle_count + b"." * 92
-        status, headers, _ = self._timed_request("append", encode_write(self.control_path, body))
-        if status == 204:
-            status, _, read_body = self._timed_request("read", encode_get(self.control_path, f"offset={self.offset}"))
-            if status == 200 and not read_body.startswith(body[:8]):
-                raise RuntimeError(f"read returned {read_body[:20]!r}, expected the prefix {body[:8]!r}")
-            self.offset = headers["stream-next-offset"]
-        if self.sse_reader.socket is None:
-            self.sse_reader.open()
+        appended = await self._timed_request("append", "POST", self.control_target, body)
+        if appended.status == 204:
+            read = await self._timed_request("read", "GET", f"{self.control_target}?offset={self.offset}")
+            if read.status == 200 and not read.body.startswith(body[:8]):
+                raise RuntimeError(f"read returned {read.body[:20]!r}, expected the prefix {body[:8]!r}")
+            self.offset = appended.offset
+        await self.sse_reader.ensure_open()
         marker = b"mark-%08d-" % self.cycle_count
         started = time.perf_counter()
-        status, _, _ = self.client.request(encode_write(self.hot_path, marker + b"." * 86))
-        if status != 204:
-            self._count_failure("delivery", status)
-            return
-        while marker not in self.sse_reader.buffer:
-            if self.sse_reader.socket is None or time.perf_counter() - started > TIMEOUT_S:
-                return  # The SSE response reached its 60 s lifetime. The next one starts after the marker.
-            self.sse_reader.receive(TIMEOUT_S)
-        self.latencies_s.setdefault("delivery", []).append(time.perf_counter() - started)
+        response = await self.connection.request("POST", self.hot_target, TEXT, marker + b"." * 86)
+        if response.status != 204:
+            self._count_failure("delivery", response.status)
+        # If the SSE response reaches its 60 s lifetime instead, the next one starts after the marker.
+        elif await self.sse_reader.wait_for(marker):
+            self.latencies_s.setdefault("delivery", []).append(time.perf_counter() - started)
 
-    def _timed_request(self, operation: str, request: bytes) -> tuple[int, dict[str, str], bytes]:
+    async def _timed_request(self, operation: str, method: str, target: str, body: bytes = b"") -> Response:
         started = time.perf_counter()
-        response = self.client.request(request)
-        if response[0] < 300:
+        response = await self.connection.request(method, target, TEXT if body else None, body)
+        if response.status < 300:
             self.latencies_s.setdefault(operation, []).append(time.perf_counter() - started)
         else:
-            self._count_failure(operation, response[0])
+            self._count_failure(operation, response.status)
         return response
 
     def _count_failure(self, operation: str, status: int) -> None:
@@ -112,22 +121,5 @@ class ControlClient:
         return report
 
 
-def main() -> int:
-    control = ControlClient(int(sys.argv[1]), sys.argv[2], sys.argv[3])
-    due = time.perf_counter()
-    while True:
-        due = max(due + PERIOD_S, time.perf_counter())
-        try:
-            control.run_cycle()
-        except OSError as error:
-            control._count_failure(type(error).__name__, 0)
-            control.client.close()
-            time.sleep(0.1)
-        while select.select([sys.stdin], [], [], max(0.0, due - time.perf_counter()))[0]:
-            if not sys.stdin.readline():
-                return 0
-            print(json.dumps(control.report()), flush=True)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    asyncio.run(ControlClient(int(sys.argv[1]), sys.argv[2], sys.argv[3]).run())

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
 from benchmarks.loadgen.wrk import LoadError
-from tests.robustness.crash.wire import Connection
+from tests.support.raw_http import Connection
 from tests.support.server_process import LOOPBACK
 
 CONNECTIONS = 64

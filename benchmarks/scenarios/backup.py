@@ -17,7 +17,7 @@ from pathlib import Path
 
 from benchmarks.loadgen.open_loop import HEADERS, OpenLoopLoad
 from benchmarks.scenarios.follower_catch_up import PREFIX, STREAMS, fill, load_stats, small_append
-from tests.robustness.crash.wire import Connection
+from tests.support.raw_http import Connection
 from tests.support.server_process import Server, resident_mb, running_server
 
 BASELINE_S = 60.0

@@ -20,7 +20,7 @@ from benchmarks.loadgen.open_loop import HEADERS, OpenLoopLoad
 from tests.robustness.chaos import members
 from tests.robustness.chaos.cluster import Cluster, Node
 from tests.robustness.chaos.environments import Environment
-from tests.robustness.crash.wire import Connection
+from tests.support.raw_http import Connection
 from tests.support.server_process import peak_resident_mb, resident_mb
 
 PREFIX = "/v1/stream/catch-up/"

@@ -7,11 +7,12 @@ import signal
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from tests.robustness.chaos.client import Connection, IncompleteResponseError, NotSentError
+from tests.support.raw_http import Connection, RequestError
 from tests.support.server_process import LISTENERS, LOOPBACK, Process, Server
 
 RAFT_STATE_PATTERN = re.compile(rb"\]leader: (\S+) in term (\d+), (?:led by (\S+)|no leader)")
 START_TIMEOUT_S = 60.0
+CONNECT_TIMEOUT_S = 1.0
 
 
 class Node(Server):
@@ -46,6 +47,10 @@ class Node(Server):
     @property
     def shard(self) -> int:
         return int(self.name.partition("/s")[2] or 0)
+
+    def connect(self, listener: str) -> Connection:
+        """Return a connection to a listener. It gives up quickly on a node that is cut off."""
+        return Connection(self.host, self.ports[listener], CONNECT_TIMEOUT_S)
 
     def command(self) -> list[str]:
         args = super().command()
@@ -188,10 +193,10 @@ class Cluster:
     async def _poll_state(self, node: Node) -> tuple[str, int, str]:
         if not node.running or node.paused:
             return "down", 0, ""
-        connection = Connection(node.host, node.ports["ops"])
+        connection = node.connect("ops")
         try:
             response = await connection.request("GET", "/readyz?verbose", timeout_s=1.0)
-        except (NotSentError, IncompleteResponseError):
+        except RequestError:
             return "unreachable", 0, ""
         finally:
             connection.close()

@@ -13,7 +13,6 @@ from typing import Final
 
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from tests.robustness.chaos import network
-from tests.robustness.chaos.client import Connection
 from tests.robustness.chaos.cluster import Node
 from tests.robustness.power_loss.cut import DROP_ALL, RANDOM_LOSS, Disk, LossStats
 from tests.robustness.power_loss.shim import Rule, Shim, build
@@ -213,11 +212,11 @@ class ClockEnvironment(Environment):
 
     async def wait_for_clock(self, node: Node, offset_s: int) -> None:
         """Wait until the node's ``Date`` header, which is updated once per second, reflects the offset."""
-        connection = Connection(node.host, node.ports["ops"])
+        connection = node.connect("ops")
         async with asyncio.timeout(CLOCK_TIMEOUT_S):
             while True:
                 response = await connection.request("GET", "/livez", timeout_s=CLOCK_TIMEOUT_S)
-                node_time = parsedate_to_datetime(response.headers[b"date"].decode())
+                node_time = parsedate_to_datetime(response.headers["date"])
                 if abs((node_time - datetime.datetime.now(datetime.UTC)).total_seconds() - offset_s) < 5:
                     break
                 await asyncio.sleep(0.05)

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 
-from tests.robustness.chaos.client import IncompleteResponseError, NotSentError
 from tests.robustness.chaos.monitor import Monitor
 from tests.robustness.chaos.writers import (
     CONTENT_TYPE,
@@ -15,6 +14,7 @@ from tests.robustness.chaos.writers import (
     path_on,
 )
 from tests.support.history.records import Kind, Op, line
+from tests.support.raw_http import IncompleteResponseError, NotSentError
 
 TIMEOUT_S = 8.0
 """Timeout in seconds of one attempt. It exceeds the 5 s after which a fork of an unreachable source is aborted."""

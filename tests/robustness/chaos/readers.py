@@ -6,10 +6,10 @@ import random
 from collections.abc import Sequence
 from contextlib import aclosing
 
-from tests.robustness.chaos.client import Connection, IncompleteResponseError, NotSentError, Response
 from tests.robustness.chaos.monitor import Monitor
 from tests.robustness.chaos.writers import PREFIX, Balancer
 from tests.support.history.records import START, Op
+from tests.support.raw_http import Connection, IncompleteResponseError, NotSentError, Response
 
 IDLE_TIMEOUT_S = 40.0
 """Read timeout in seconds for live reads. The server sends a keep-alive every 15 seconds."""
@@ -36,7 +36,7 @@ class LiveReader:
         while not self.closed and not self.violations:
             index = self.balancer.choose(self.home)
             node = self.balancer.nodes[index]
-            connection = Connection(node.host, node.ports["http"])
+            connection = node.connect("http")
             try:
                 await self._read(connection, node.name)
                 if connection.is_draining:
@@ -111,7 +111,7 @@ class LongPollReader(LiveReader):
             if response.status not in {200, 204}:
                 await self._handle_rejection(node, response)
                 return
-            closed = b"stream-closed" in response.headers
+            closed = response.closed
             if response.body or closed:
                 self._record_delivery(self._new_op(node), response.body, response.offset, closed=closed)
             if connection.is_draining:
@@ -130,7 +130,7 @@ class PollingReader:
         self.violations: list[str] = []
         self._tails = dict.fromkeys(paths, START)
         self._random = random.Random(f"{seed}/{name}")
-        self._connection = Connection(self.node.host, self.node.ports["http"])
+        self._connection = self.node.connect("http")
 
     async def run(self, stopped: asyncio.Event) -> None:
         try:
@@ -171,7 +171,7 @@ class PollingReader:
                 self.violations.append(f"{self.name}: {method} {target} returned {response.status}: {response.body!r}")
             return response.status in RETRYABLE_STATUSES
         op.outcome, op.next, op.body = "acked", response.offset, response.body.decode()
-        op.closed = b"stream-closed" in response.headers
+        op.closed = response.closed
         op.up_to_date = head_only or response.up_to_date
         if head_only:
             op.start = op.next

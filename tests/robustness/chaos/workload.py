@@ -6,7 +6,6 @@ With several shards, it also has SDK clients and clients that fork streams acros
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from tests.robustness.chaos.client import Connection, IncompleteResponseError, NotSentError
 from tests.robustness.chaos.cluster import Node
 from tests.robustness.chaos.forks import Forker
 from tests.robustness.chaos.monitor import Monitor
@@ -23,6 +22,7 @@ from tests.robustness.chaos.writers import (
     path_on,
 )
 from tests.support.history.records import Op, line
+from tests.support.raw_http import RequestError
 
 PLAIN_WRITERS = 4
 FORKERS = 3
@@ -195,12 +195,12 @@ class Workload:
         async with asyncio.timeout(FINISH_TIMEOUT_S):
             while True:
                 node = self._nodes[(first_node + op.attempts) % len(self._nodes)]
-                connection = Connection(node.host, node.ports["http"])
+                connection = node.connect("http")
                 op.attempts += 1
                 try:
                     body = op.body.encode()
                     response = await connection.request(method, PREFIX + op.path, dict(headers), body, timeout_s=20.0)
-                except (NotSentError, IncompleteResponseError):
+                except RequestError:
                     await asyncio.sleep(RETRY_INTERVAL_S)
                     continue
                 finally:

@@ -6,10 +6,10 @@ import random
 from collections.abc import Mapping, Sequence
 
 from durable_streams_proto.slots import SlotMap
-from tests.robustness.chaos.client import Connection, IncompleteResponseError, NotSentError, Response
 from tests.robustness.chaos.cluster import Node
 from tests.robustness.chaos.monitor import Monitor
 from tests.support.history.records import Op, line
+from tests.support.raw_http import Connection, IncompleteResponseError, NotSentError, Response
 
 PREFIX = "/v1/stream/"
 CONTENT_TYPE = "text/plain"
@@ -47,7 +47,7 @@ class ConnectionSet:
     """One client's connections, one per node."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
-        self._connections = [Connection(node.host, node.ports["http"]) for node in nodes]
+        self._connections = [node.connect("http") for node in nodes]
 
     def __getitem__(self, index: int) -> Connection:
         return self._connections[index]

@@ -8,11 +8,11 @@ import time
 from collections.abc import Callable, Iterable
 from urllib.parse import urlsplit
 
-from tests.robustness.crash.wire import Connection, IncompleteResponseError
 from tests.robustness.crash.workload import PREFIX, Stream, StreamPool, Worker, batch_headers, category, decode, encode
 from tests.support.history.checker import check
 from tests.support.history.records import START, Op, Recorder
 from tests.support.history.settle import settle
+from tests.support.raw_http import Connection, RequestError
 from tests.support.server_process import Server
 
 WORKERS = 16
@@ -195,10 +195,10 @@ class CrashTest:
         pages, offset = [], "-1"
         while (page := await connection.request("GET", f"{PREFIX}{path}?offset={offset}")).status == 200:
             pages.append(decode(page.headers.get("content-type", ""), page.body))
-            if "stream-up-to-date" in page.headers:
+            if page.up_to_date:
                 break
             if page.offset == offset:
-                raise IncompleteResponseError(f"{path}: read at {offset} made no progress")
+                raise RequestError(f"{path}: read at {offset} made no progress")
             offset = page.offset
         op.completed_at, op.status = self.history.now(time.monotonic()), page.status
         if page.status == head.status == 200 and page.offset == head.offset:

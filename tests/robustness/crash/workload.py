@@ -7,8 +7,8 @@ import random
 import time
 from collections.abc import Callable
 
-from tests.robustness.crash.wire import Connection, IncompleteResponseError, Response
 from tests.support.history.records import Kind, Op, Outcome, Recorder, RejectionReason, line
+from tests.support.raw_http import Connection, RequestError, Response
 
 JSON, TEXT = "application/json", "text/plain"
 PREFIX = "/v1/stream/"
@@ -111,7 +111,7 @@ class Worker:
                     action = self._delete
                 await action()
                 on_response()
-        except IncompleteResponseError as error:
+        except RequestError as error:
             if not stopped.is_set():
                 self.connection_error = str(error)
         finally:
@@ -121,7 +121,7 @@ class Worker:
         """Send one operation and record its outcome.
 
         Raises:
-            IncompleteResponseError: No complete response arrived. The outcome stays unknown.
+            RequestError: No complete response arrived. The outcome stays unknown.
         """
         response = await self._connection.request(method, stream.url, headers, encode(stream.content_type, op.body))
         op.completed_at, op.status = self.history.now(time.monotonic()), response.status

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tests.robustness.crash.wire import IncompleteResponseError
 from tests.robustness.disk_faults.harness import UNLIMITED, FaultHarness, FaultServer, ViolationError, require_mention
 from tests.robustness.power_loss.journal import DiskModel, Snapshot, resolve_pending
 from tests.robustness.power_loss.shim import CallKind, Rule
+from tests.support.raw_http import RequestError
 
 PAGE_BYTES: Final = 4096
 
@@ -191,8 +191,8 @@ def _expect_error_or_intact(harness: FaultHarness, name: str) -> str:
             raise ViolationError("; ".join(harness.report.violations[:5]))
         try:
             harness.verify_recovery()
-        except (ViolationError, IncompleteResponseError) as error:
-            if harness.report.violations or (harness._is_running() and not isinstance(error, IncompleteResponseError)):
+        except (ViolationError, RequestError) as error:
+            if harness.report.violations or (harness._is_running() and not isinstance(error, RequestError)):
                 raise
             # A compaction during the last load hit the corruption, and so did the restart.
             require_mention(harness.wait_for_error(), name)

@@ -10,9 +10,9 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.robustness.crash.wire import Connection, Response
 from tests.robustness.crash.workload import PREFIX, category
 from tests.robustness.disk_faults.harness import UNLIMITED, FaultHarness, SmallDiskServer, ViolationError
+from tests.support.raw_http import Connection, Response
 
 FILLED_BY_STREAMS = (
     "507 with Retry-After before RocksDB fails; reads, deletes and closes work; appends resume without a restart"

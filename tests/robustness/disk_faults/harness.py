@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Final
 
 from tests.robustness.crash.rounds import WORKERS, CrashTest
-from tests.robustness.crash.wire import Connection, IncompleteResponseError
 from tests.robustness.crash.workload import Worker
 from tests.robustness.power_loss.rounds import JournaledServer
 from tests.robustness.power_loss.shim import Shim
+from tests.support.raw_http import Connection, RequestError
 from tests.support.server_process import ROOT, NotReadyError, Process, Server
 
 EXIT_TIMEOUT_S: Final = 40.0
@@ -191,7 +191,7 @@ class FaultHarness(CrashTest):
                 if read.status == 503:
                     return False
                 reads[path] = read
-        except IncompleteResponseError:
+        except RequestError:
             return False
         finally:
             connection.close()

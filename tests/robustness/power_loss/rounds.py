@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Final
 
 from tests.robustness.crash.rounds import WORKERS, CrashTest, Report
-from tests.robustness.crash.wire import IncompleteResponseError
 from tests.robustness.power_loss.crash_points import choose_crash_point, find_suspicious_points
 from tests.robustness.power_loss.cut import Disk, LossStats, write_crash_image
 from tests.robustness.power_loss.journal import DiskModel
 from tests.robustness.power_loss.shim import ALL_CALLS, KILL, CallKind, Rule, Shim
+from tests.support.raw_http import RequestError
 from tests.support.server_process import ROOT, NotReadyError, Server
 
 FLUSH_BYTES: Final = (16 << 10, 64 << 10, 256 << 10, 2 << 20, 64 << 20)
@@ -83,7 +83,7 @@ class PowerLossTest(CrashTest):
         """Call ``run``, and record a server failure during a check as a violation."""
         try:
             self.run(rounds, log)
-        except IncompleteResponseError as error:
+        except RequestError as error:
             self.report.violations.append(f"server exited or timed out during the check: {error}")
         finally:
             if self._is_running():

@@ -5,6 +5,7 @@ measures the latency of such clients.
 """
 
 import argparse
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ def test_attack_uses_bounded_memory_and_spares_other_clients(tmp_path: Path) -> 
     options = argparse.Namespace(quiet=1.0, seconds=5.0, ceiling=1000.0)
     attack = scenarios.all_scenarios(READERS, generation="0" * 16)["acceptance"]
     with running(Server(tmp_path)) as server:
-        create_streams(server.ports["http"], scenarios.HOT, scenarios.CONTROL)
+        asyncio.run(create_streams(server.ports["http"], scenarios.HOT, scenarios.CONTROL))
         row = run_attack(server, "acceptance", attack, options)
     assert row.attackers["hot"]["opened"] >= READERS
     assert row.rejections["431"] > 0

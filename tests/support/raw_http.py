@@ -1,35 +1,45 @@
-"""A minimal HTTP/1.1 client for the chaos workload.
+"""A minimal, fast HTTP/1.1 client for the fault tests and the benchmarks.
 
-It never retries, and it distinguishes requests that were not sent from requests that may have arrived. The history
+It never retries, and it distinguishes requests that were not sent from requests that may have arrived. A history
 needs that distinction to classify a request that got no response.
 """
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from typing import NamedTuple
 
+TIMEOUT_S = 20.0
 
-class NotSentError(Exception):
+
+class RequestError(Exception):
+    """The request got no complete response."""
+
+
+class NotSentError(RequestError):
     """The connection failed, so the request was not sent."""
 
 
-class IncompleteResponseError(Exception):
-    """The connection closed or timed out before the response was complete."""
+class IncompleteResponseError(RequestError):
+    """The connection closed or timed out before the response was complete, so the outcome is unknown."""
 
 
 class Response(NamedTuple):
     status: int
-    headers: dict[bytes, bytes]
+    headers: dict[str, str]
     body: bytes
 
     @property
     def offset(self) -> str:
-        return self.headers.get(b"stream-next-offset", b"").decode()
+        return self.headers.get("stream-next-offset", "")
 
     @property
     def up_to_date(self) -> bool:
-        return b"stream-up-to-date" in self.headers
+        return "stream-up-to-date" in self.headers
+
+    @property
+    def closed(self) -> bool:
+        return self.headers.get("stream-closed", "").lower() == "true"
 
     @property
     def code(self) -> str:
@@ -115,17 +125,22 @@ def _expire(waiter: asyncio.Future[None]) -> None:
 class Connection:
     """A keep-alive connection for sequential requests. It reconnects after it has been closed."""
 
-    CONNECT_TIMEOUT_S = 1.0
-
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, connect_timeout_s: float = TIMEOUT_S) -> None:
         self._address = host, port
+        self._connect_timeout_s = connect_timeout_s
         self._host = f"{host}:{port}".encode()
         self._protocol: _BufferedProtocol | None = None
         self.is_draining = False
         """Whether the last response had ``Connection: close``, which means that the node is draining."""
 
     async def request(
-        self, method: str, target: str, headers: dict[str, str] | None = None, body: bytes = b"", *, timeout_s: float
+        self,
+        method: str,
+        target: str,
+        headers: Mapping[str, str] | None = None,
+        body: bytes = b"",
+        *,
+        timeout_s: float = TIMEOUT_S,
     ) -> Response:
         """Send a request and read the complete response within ``timeout_s`` seconds.
 
@@ -143,12 +158,12 @@ class Connection:
         except BaseException:
             self.close()
             raise
-        self.is_draining = response_headers.get(b"connection", b"").lower() == b"close"
+        self.is_draining = response_headers.get("connection", "").lower() == "close"
         if self.is_draining:
             self.close()
         return Response(status, response_headers, content)
 
-    async def stream(self, target: str, *, timeout_s: float) -> AsyncIterator[Response]:
+    async def stream(self, target: str, *, timeout_s: float = TIMEOUT_S) -> AsyncGenerator[Response, None]:
         """Send a GET and yield the response head, then each chunk of the body as it arrives.
 
         Args:
@@ -169,13 +184,13 @@ class Connection:
         finally:
             self.close()
 
-    async def _send(self, method: str, target: str, headers: dict[str, str], body: bytes) -> _BufferedProtocol:
+    async def _send(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> _BufferedProtocol:
         protocol = self._protocol
         if protocol is None or protocol.is_closed:
             self.close()
             loop = asyncio.get_running_loop()
             try:
-                async with asyncio.timeout(self.CONNECT_TIMEOUT_S):
+                async with asyncio.timeout(self._connect_timeout_s):
                     _, protocol = await loop.create_connection(_BufferedProtocol, *self._address)
             except (OSError, TimeoutError) as error:
                 raise NotSentError(str(error)) from error
@@ -187,11 +202,11 @@ class Connection:
         protocol.transport.write("\r\n".join(lines).encode() + b"\r\nhost: " + self._host + b"\r\n\r\n" + body)
         return protocol
 
-    async def _read_head(self, protocol: _BufferedProtocol, deadline: float) -> tuple[int, dict[bytes, bytes]]:
-        head = (await protocol.read_until(b"\r\n\r\n", deadline)).split(b"\r\n")
+    async def _read_head(self, protocol: _BufferedProtocol, deadline: float) -> tuple[int, dict[str, str]]:
+        head = (await protocol.read_until(b"\r\n\r\n", deadline)).decode("latin-1").split("\r\n")
         response_headers = {}
         for line in head[1:-2]:
-            name, _, value = line.partition(b":")
+            name, _, value = line.partition(":")
             response_headers[name.lower()] = value.strip()
         return int(head[0][9:12]), response_headers
 
@@ -200,14 +215,14 @@ class Connection:
         protocol: _BufferedProtocol,
         method: str,
         status: int,
-        response_headers: dict[bytes, bytes],
+        response_headers: dict[str, str],
         deadline: float | None,
         idle_timeout_s: float = 0.0,
     ) -> AsyncIterator[bytes]:
         loop = asyncio.get_running_loop()
         if method == "HEAD" or status in {204, 304}:
             return
-        if response_headers.get(b"transfer-encoding") == b"chunked":
+        if response_headers.get("transfer-encoding") == "chunked":
             while True:
                 line = await protocol.read_until(b"\r\n", deadline or loop.time() + idle_timeout_s)
                 size = int(line, 16)
@@ -215,9 +230,9 @@ class Connection:
                 if not size:
                     return
                 yield chunk[:-2]
-        elif b"content-length" in response_headers:
+        elif "content-length" in response_headers:
             yield await protocol.read_exactly(
-                int(response_headers[b"content-length"]), deadline or loop.time() + idle_timeout_s
+                int(response_headers["content-length"]), deadline or loop.time() + idle_timeout_s
             )
         else:
             raise IncompleteResponseError(f"response has no length: {response_headers}")
