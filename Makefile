@@ -244,10 +244,7 @@ profile: dev $(VENV)/.bench ## Profile the CPU of a leader and a follower under 
 	@$(REQUIRE) $(COMPILER) wrk=wrk perf=linux-perf
 	$(BIN)/python -m benchmarks.profile $(ARGS)
 
-bench-soak: node ## Track disk, memory and latency for 10 GB of writes with retention; 11 minutes (ARGS=--help)
-	$(BIN)/python -m benchmarks.scenarios.soak $(ARGS)
-
-bench-scale: dev $(VENV)/.bench ## Scale to a million streams, 11,000 readers, 20 GB; two hours (ARGS="--rows 1 2 --share 0.1")
+bench-scale: node $(VENV)/.bench ## Scale to a million streams, 11,000 readers, 20 GB; three hours (ARGS="--rows 1 2 --share 0.1")
 	@$(REQUIRE) wrk=wrk
 	$(BIN)/python -m benchmarks.scale $(ARGS)
 
@@ -260,9 +257,6 @@ bench-backup: dev ## Measure a 20 GB backup during 1,000 appends/s (ARGS="--mega
 bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and memory; under two minutes (ARGS=--help)
 	@$(REQUIRE) $(POSTGRES)
 	$(BIN)/python -m benchmarks.scenarios.postgres $(ARGS)
-
-bench-endurance: dev ## Track log and disk size over 10 million appends to three nodes, then restart (ARGS="--appends 500000")
-	$(BIN)/python -m benchmarks.scenarios.endurance $(ARGS)
 
 ##@ Documentation
 

@@ -9,7 +9,7 @@ import time
 
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.suite.cases import Measurement
-from tests.robustness.crash.wire import Connection
+from tests.support.raw_http import Connection
 from tests.support.server_process import LOOPBACK, Server
 
 HEADERS = {"content-type": "text/plain"}

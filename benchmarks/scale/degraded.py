@@ -8,8 +8,8 @@ from benchmarks.loadgen.wrk import LoadError, wrk
 from benchmarks.scale.results import RowResults, absolute_result, relative_result
 from tests.robustness.chaos.cluster import Cluster, Node
 from tests.robustness.chaos.environments import NetworkEnvironment
-from tests.robustness.crash.wire import Connection
 from tests.robustness.power_loss.shim import CallKind, Rule, Shim
+from tests.support.raw_http import Connection
 from tests.support.server_process import ROOT
 
 LOSS_PERCENT, FSYNC_DELAY_MS = 5, 20.0

@@ -10,7 +10,7 @@ from benchmarks.loadgen.wrk import LoadError
 from benchmarks.scale.many_streams import disk_bytes, measure_join_s, measure_restart_s
 from benchmarks.scale.results import RowResults, absolute_result
 from benchmarks.suite.cases import Measurement
-from tests.robustness.crash.wire import Connection
+from tests.support.raw_http import Connection
 from tests.support.server_process import LOOPBACK, Server, running
 
 GIGABYTES = 20

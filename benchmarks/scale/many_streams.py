@@ -10,9 +10,9 @@ from benchmarks.loadgen import pipelined
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.scale.ab_latency import compare_append_latency
 from benchmarks.scale.results import RowResults, absolute_result
-from benchmarks.scenarios.soak import disk_mib
 from benchmarks.suite.cases import Measurement
-from tests.robustness.crash.wire import Connection
+from benchmarks.suite.machine import disk_mib
+from tests.support.raw_http import Connection
 from tests.support.server_process import LOOPBACK, Server, running, running_server
 
 STREAMS = 1_000_000
@@ -115,7 +115,7 @@ def measure(data_dir: Path, _: Path, scale: float) -> RowResults:
 def disk_bytes(server: Server) -> float:
     """Return the size of the node's data directory, excluding the ballast file."""
     data = server.folder / "data"
-    return disk_mib(data)["disk"] * 2**20 - (data / "ballast").stat().st_size
+    return disk_mib(data)["disk_mib"] * 2**20 - (data / "ballast").stat().st_size
 
 
 def memory_per_stream(server: Server, baseline_mib: float, count: int) -> Measurement:

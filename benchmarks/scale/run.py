@@ -1,8 +1,8 @@
 """Run the scale tests, which produce the scale table in docs/benchmarks.md.
 
 They cover many streams, many readers, sustained load, degraded links and disks, and one large stream. Each row starts
-its own nodes, on loopback or in network namespaces. A full run takes two hours; --share 0.1 reduces sizes and durations
-to a tenth. The exit code is 1 if a target is missed.
+its own nodes, on loopback or in network namespaces. A full run takes three hours; --share 0.1 reduces sizes and
+durations to a tenth. The exit code is 1 if a target is missed.
 """
 
 import argparse
@@ -27,10 +27,12 @@ ROWS: dict[str, ScaleTest] = {
     "1": many_streams.measure,
     "2": idle_readers.measure,
     "3": fanout.measure,
-    "4": sustained.measure,
+    "4": sustained.measure_hour,
     "5": degraded.measure,
     "6": gateway_workers.measure,
     "7": large_stream.measure,
+    "8": sustained.measure_large_appends,
+    "9": sustained.measure_cluster,
 }
 
 

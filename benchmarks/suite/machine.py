@@ -71,3 +71,15 @@ def raise_file_limit() -> None:
     """Raise the open file limit of this process and its children to 65,536, if the hard limit allows it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, max(soft, 65_536)), hard))
+
+
+def disk_mib(directory: Path) -> dict[str, float]:
+    """Return the MiB in a data directory: in total, and in RocksDB's info logs, manifests and write-ahead logs."""
+    patterns = {"disk_mib": "*", "info_log_mib": "LOG*", "manifest_mib": "MANIFEST*", "wal_mib": "db/*.log"}
+    sizes = {}
+    for path in directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            sizes[path] = path.stat().st_size if path.is_file() else 0
+    return {
+        name: sum(size for path, size in sizes.items() if path.match(glob)) / 2**20 for name, glob in patterns.items()
+    }

@@ -1,6 +1,6 @@
-// Usage: node soak.mjs BASE MEGABYTES_PER_SECOND TOTAL_MEGABYTES
+// Usage: node large_appends.mjs BASE MEGABYTES_PER_SECOND TOTAL_MEGABYTES
 // Write with the official client. Half of the load goes to streams that expire by their prefix's TTL (a new stream
-// every 10 s), and half to one stream with size-based retention. Print a line of JSON every second.
+// every 10 s), and half to one stream with size-based retention. Print a line of JSON every 10 s.
 import { DurableStream } from "@durable-streams/client"
 import { randomBytes } from "node:crypto"
 
@@ -53,10 +53,10 @@ const report = () => {
   const times = latencies.splice(0).sort((a, b) => a - b)
   if (times.length) {
     const quantile = (q) => times[Math.min(times.length - 1, Math.floor(times.length * q))]
-    console.log(JSON.stringify({ sent: sent * SIZE, failed, p50: quantile(0.5), p99: quantile(0.99) }))
+    console.log(JSON.stringify({ sent_mb: (sent * SIZE) / 1e6, failed, p50_ms: quantile(0.5), p99_ms: quantile(0.99) }))
   }
 }
-const timer = setInterval(report, 1000)
+const timer = setInterval(report, 10_000)
 await Promise.all([write(nextTtlStream), write(async () => retainedStream)])
 clearInterval(timer)
 report()
