@@ -90,7 +90,7 @@ test: preflight node ## Lint, types, unit tests, 20 simulation seeds, the offici
 	@$(MAKE) --jobs 2 --output-sync conformance lint types sim SEEDS=20 ARGS=
 	@$(MAKE) unit
 
-test-integration: preflight node helm-binaries ## Tests that start processes or are slow, and a fault smoke test; needs root
+test-integration: preflight node helm-binaries types-tests ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
 	$(PYTEST) -m '$(INTEGRATION) and not serial' -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
@@ -192,6 +192,9 @@ types: dev ## Run mypy in strict mode on the packages, examples, benchmarks and 
 	$(BIN)/mypy
 	$(BIN)/mypy examples
 	$(BIN)/mypy benchmarks tools/docs/reference tools/generate_sync.py
+
+types-tests: dev ## Run mypy leniently on the nightly tests and the shared harnesses
+	$(BIN)/mypy --config-file tests/mypy.ini
 
 workflows: ## Check .github/workflows with actionlint; micromamba installs it unless it is on PATH
 	@export PATH="$(CURDIR)/$(ACTIONLINT)/bin:$$PATH"; \

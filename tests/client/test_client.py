@@ -367,9 +367,6 @@ def test_client_is_bound_to_one_event_loop(target: str) -> None:
     async def use() -> None:
         await client.stream("s", content_type="text/plain").create()
 
-    async def end() -> None:
-        await client.session._transport.aclose()
-
     with asyncio.Runner() as runner:
         runner.run(use())
         with pytest.raises(e.ClientClosedError, match=r"another event loop; create one client per .* lifespan hook"):

@@ -9,12 +9,13 @@ import time
 import urllib.error
 import urllib.request
 from pathlib import Path
+from typing import Any
 
 from tests.support import npm
 
 HERE = Path(__file__).parent
 EXPECTED_TESTS = 338
-SETTINGS = {"long_poll_timeout": "500ms", "webhooks_allow": "http://127.0.0.1:*"}
+SETTINGS: dict[str, Any] = {"long_poll_timeout": "500ms", "webhooks_allow": "http://127.0.0.1:*"}
 """Settings that the server under test needs. The suite's webhook receivers listen on loopback."""
 TIMEOUT_S = 900.0
 OFFICIAL_SUITE = HERE / "suite.test.mjs"

@@ -43,7 +43,7 @@ FAILING_SUITES = {
 def url() -> Iterator[str]:
     """Yield the URL of a dummy server. The suites in this module send no requests."""
     with http.server.HTTPServer((LOOPBACK, 0), http.server.BaseHTTPRequestHandler) as server:
-        server.RequestHandlerClass.log_message = lambda *_: None  # type: ignore[method-assign]
+        server.RequestHandlerClass.log_message = lambda *_: None  # type: ignore[attr-defined]
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
         yield f"http://{LOOPBACK}:{server.server_port}"

@@ -43,7 +43,7 @@ POSTGRES_METRICS = {postgres.PREFIX + metric.name for metric in postgres.METRICS
 ROUTING_METRICS = {
     f"durable_streams_{name}" for name in ("shard_reachable", "routed_requests_total", "routed_writes_pending")
 }
-PROXY_SETTINGS = {"proxy_secret": "s" * 32, "proxy_allow": f"http://{LOOPBACK}:*"}
+PROXY_SETTINGS: dict[str, Any] = {"proxy_secret": "s" * 32, "proxy_allow": f"http://{LOOPBACK}:*"}
 SOAK_S = 60 * float(os.environ.get("SOAK_MINUTES", "0"))
 SESSIONS = 8
 VARIABLES = {"$namespace": ".*", "$job": ".*", "$shard": ".*", "$__rate_interval": "10s"}

@@ -43,7 +43,7 @@ class CuttingProxy(socketserver.ThreadingTCPServer):
 
     def finish_request(self, request: socket.socket, _address: object) -> None:  # type: ignore[override]
         with contextlib.suppress(OSError), request.makefile("rb") as lines:
-            head = b"".join(itertools.takewhile(bytes.strip, lines))
+            head = b"".join(itertools.takewhile(bytes.strip, lines))  # type: ignore[arg-type]
             if head:
                 with socket.create_connection((LOOPBACK, next(self._ports))) as node:
                     node.sendall(re.sub(rb"(?i)connection:.*\n", b"", head) + b"Connection: close\r\n\r\n")

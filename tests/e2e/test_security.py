@@ -216,7 +216,7 @@ def test_cli_works_with_tls_and_token(deployment: Deployment) -> None:
     setup, _, _, targets = deployment
     env = {
         "DURABLE_STREAMS_TARGET": ",".join(targets),
-        "DURABLE_STREAMS_CA": setup.tls.ca,
+        "DURABLE_STREAMS_CA": str(setup.tls.ca),
         "DURABLE_STREAMS_TOKEN": tokens.mint(setup.signing_keys[0], allow=["all:*", "admin"]),
     }
 

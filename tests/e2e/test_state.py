@@ -57,7 +57,7 @@ def random_events(random: Random, count: int) -> Iterator[Message]:
         if random.random() < 0.01:
             yield {"headers": {"control": random.choice(("snapshot-start", "snapshot-end"))}}
             continue
-        operation = random.choice(("insert", "update", "upsert", "delete"))
+        operation: Any = random.choice(("insert", "update", "upsert", "delete"))
         value = {name: random.randrange(1000) for name in "abcd" if random.random() < 0.5}
         type_ = random.choice(("user", "user", "note", "other"))
         yield build_change(operation, type_, str(random.randrange(KEYS)), value)

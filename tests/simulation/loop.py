@@ -8,6 +8,7 @@ process never run (SIGKILL), and a process with a fast clock has fast timers.
 import asyncio
 import contextlib
 import heapq
+from collections import deque
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Protocol
 
@@ -27,6 +28,9 @@ CURRENT_PROCESS: ContextVar[Process | None] = ContextVar("process", default=None
 
 class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop with virtual time and a deterministic order of callbacks."""
+
+    _ready: deque[asyncio.Handle]
+    """The queue of the base class."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -87,7 +91,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             handle = ready.popleft()
             if handle._cancelled:
                 continue
-            process = handle._context.get(CURRENT_PROCESS)
+            process = handle._context.get(CURRENT_PROCESS)  # type: ignore[attr-defined]
             if process is None or not (process.ended or process.paused):
                 handle._run()
             elif not process.ended:

@@ -135,7 +135,7 @@ class World:
         for node in self.nodes:
             node.start()
         await self._create_all()
-        running = [asyncio.ensure_future(client.run()) for client in (*self.clients, *self.live_readers)]
+        running = [asyncio.ensure_future(client.run()) for client in self.clients + self.live_readers]
         await self._prepare_faults()
         injectors = [cluster.faults for cluster in self.clusters]
         running += [asyncio.ensure_future(faults.run()) for faults in injectors]

@@ -69,7 +69,7 @@ class ShardNode:
             kv,
             deployment.config.limits,
             SimulatedClock(),
-            config=replace(deployment.config, shard=shard),
+            config=replace(deployment.config, assigned_shard=shard),
             cluster=cluster,
             client_address=client_address or f"{cluster}:2",
             transport=self.transport,

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import AsyncIterator, Iterable, Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 import httpx
@@ -61,6 +61,15 @@ def auth_file(scopes: Iterable[str] = ALL_SCOPES, limits: str = "", issuer_secre
     """
 
 
+class Endpoint(NamedTuple):
+    """The clients that reach one server, and the upstream server to which it may proxy."""
+
+    url: str
+    http: httpx.AsyncClient
+    channel: grpc.aio.Channel
+    upstream_url: str
+
+
 class Deployment:
     """The running servers. They share one authenticator, so a policy change reaches both at once."""
 
@@ -87,16 +96,20 @@ class Deployment:
         self.authenticator.set_policy(parse(text))
 
     def new_tenant(self, server: str) -> "Tenant":
-        return Tenant(self, server, f"t{next(self._tenant_ids)}")
+        endpoint = Endpoint(self.urls[server], self.http, self.channels[server], self.upstream_url)
+        return Tenant(endpoint, f"t{next(self._tenant_ids)}")
+
+    async def rate_limiter(self, tenant: "Tenant") -> RateLimiter:
+        limiter = (await self.authenticator.authenticate(Credentials(tenant.token))).rate_limiter
+        assert limiter is not None
+        return limiter
 
 
 class Tenant:
     """A principal with its own streams. Its requests return ``OK``, an HTTP error status or a gRPC error code."""
 
-    def __init__(self, deployment: Deployment, server: str, name: str) -> None:
-        self._deployment = deployment
-        self._url = deployment.urls[server]
-        self._channel = deployment.channels[server]
+    def __init__(self, endpoint: Endpoint, name: str) -> None:
+        self._endpoint = endpoint
         self.name = name
         self.token = jwt.encode({"iss": "test", "aud": "streams", "sub": name, "exp": 1 << 35}, ISSUER_SECRET)
         self.stream = f"{name}/s"
@@ -107,11 +120,6 @@ class Tenant:
         self.response_url = ""
         """The signed URL of a proxied response, without the origin."""
         self.lease: Mapping[str, Any] = {}
-
-    async def rate_limiter(self) -> RateLimiter:
-        limiter = (await self._deployment.authenticator.authenticate(Credentials(self.token))).rate_limiter
-        assert limiter is not None
-        return limiter
 
     def bearer(self, token: str | None = None) -> str:
         return f"Bearer {token or self.token}{self.credential_suffix}"
@@ -124,13 +132,15 @@ class Tenant:
 
     @property
     def upstream_headers(self) -> dict[str, str]:
-        return {"upstream-url": self._deployment.upstream_url, "upstream-method": "POST"}
+        return {"upstream-url": self._endpoint.upstream_url, "upstream-method": "POST"}
 
     async def send(self, line: str, headers: Mapping[str, str] | None = None, **body: Any) -> httpx.Response:
         """Send ``METHOD URL``, in which ``{t}`` is the tenant's name. The body of an SSE response is not read."""
         method, target = line.format(t=self.name).split()
         all_headers = {"authorization": self.bearer(), "content-type": BINARY, **(headers or {})}
-        async with self._deployment.http.stream(method, self._url + target, headers=all_headers, **body) as response:
+        async with self._endpoint.http.stream(
+            method, self._endpoint.url + target, headers=all_headers, **body
+        ) as response:
             if "live=sse" not in target:
                 await response.aread()
         return response
@@ -149,7 +159,7 @@ class Tenant:
             return str(response.status_code)
         if "location" not in response.headers:
             return "not recorded"
-        self.response_url, offset = response.headers["location"].removeprefix(self._url), "-1"
+        self.response_url, offset = response.headers["location"].removeprefix(self._endpoint.url), "-1"
         while "stream-closed" not in response.headers:
             response = (await self.send(f"GET {self.response_url}&live=long-poll&offset={offset}")).raise_for_status()
             offset = response.headers["stream-next-offset"]
@@ -158,7 +168,7 @@ class Tenant:
     async def rpc(self, name: str, **fields: Any) -> str:
         """Call ``SERVICE.METHOD`` with one request, and return the result of the first response."""
         method = descriptor_pool.Default().FindMethodByName(f"durable_streams.v1.{name}")
-        call: Any = self._channel.unary_stream(
+        call: Any = self._endpoint.channel.unary_stream(
             f"/{method.containing_service.full_name}/{method.name}",
             response_deserializer=GetMessageClass(method.output_type).FromString,
         )(

@@ -376,11 +376,11 @@ async def find_violations(deployment: Deployment, server: str, table: Mapping[st
             if label == "request rate":
                 # Exhaust only the allowance that the request must use.
                 is_heartbeat = name.endswith(" heartbeat")
-                (await tenant.rate_limiter()).charge(now_ms(), requests=10_000, is_heartbeat=is_heartbeat)
+                (await deployment.rate_limiter(tenant)).charge(now_ms(), requests=10_000, is_heartbeat=is_heartbeat)
             elif label == BYTE_RATE:
-                (await tenant.rate_limiter()).charge(now_ms(), append_bytes=10_000)
+                (await deployment.rate_limiter(tenant)).charge(now_ms(), append_bytes=10_000)
             elif label == LIVE_READS:
-                (await tenant.rate_limiter()).begin_live_read()
+                (await deployment.rate_limiter(tenant)).begin_live_read()
             if (result := await row.send(tenant)) not in expected(row):
                 violations.append(f"{name}: {label}: got {result}")
 

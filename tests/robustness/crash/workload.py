@@ -6,6 +6,7 @@ import json
 import random
 import time
 from collections.abc import Callable
+from typing import Any
 
 from tests.support.history.records import Kind, Op, Outcome, Recorder, RejectionReason, line
 from tests.support.raw_http import Connection, RequestError, Response
@@ -137,7 +138,7 @@ class Worker:
         stream.deleted = stream.deleted or op.reason == "gone" or (op.kind == "delete" and op.outcome != "rejected")
         return response
 
-    def _new_op(self, kind: Kind, stream: Stream, records: int = 0, **fields: object) -> Op:
+    def _new_op(self, kind: Kind, stream: Stream, records: int = 0, **fields: Any) -> Op:
         """Record the start of an operation that writes up to this many records."""
         body = self._make_body(stream, records) if records else ""
         sent = self.history.now(time.monotonic())

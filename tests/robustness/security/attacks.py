@@ -5,6 +5,7 @@ import gzip
 import ssl
 from collections.abc import Callable, Mapping
 from hashlib import sha256
+from typing import Any
 
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
@@ -16,7 +17,7 @@ from tests.support.certificates import CertificateAuthority
 PATH = f"/v1/stream/{PRIVATE_STREAM}"
 FAR_FUTURE = 1 << 33
 """A Unix time in the year 2242."""
-FAR_EXPIRY = {"exp": FAR_FUTURE}
+FAR_EXPIRY: dict[str, Any] = {"exp": FAR_FUTURE}
 GUESSED_KEY = 32 * b"k"
 
 Attack = Callable[[Target], str]

@@ -16,8 +16,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from http.client import HTTPConnection
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import grpc
 import httpx
@@ -27,7 +26,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
 from durable_streams_cluster.common.limits import DEFAULT_MEMORY_BUDGET, KIB, MIB
-from tests.cluster.server.access_harness import BINARY, OK, Deployment, Tenant, auth_file
+from tests.cluster.server.access_harness import BINARY, OK, Endpoint, Tenant, auth_file
 from tests.cluster.server.test_access_table import HOLDER_HEADERS, HTTP, METADATA_HEADER, RPCS, STREAM, Row, json_stream
 from tests.robustness.security.pathological import HttpRequest, http_variants, rpc_variants
 from tests.support.cluster_process import PORT_STRIDE, LocalCluster, is_running, running_cluster
@@ -99,7 +98,8 @@ class Attacker:
 
     def __init__(self, cluster: LocalCluster, http: httpx.AsyncClient, upstream_url: str) -> None:
         self._cluster = cluster
-        self._deployment = cast("Deployment", SimpleNamespace(http=http, upstream_url=upstream_url))
+        self._http = http
+        self._upstream_url = upstream_url
         self._tenant_ids = itertools.count()
         self.failures: list[str] = []
         self.sent: list[tuple[float, str]] = []
@@ -107,9 +107,9 @@ class Attacker:
 
     async def attack(self, name: str, row: Row, node: int) -> None:
         url = self._cluster.urls[node]
-        tenant, method, request = await self._capture(row, url)
-        is_http = isinstance(request, HttpRequest)
         async with grpc.aio.insecure_channel(self._cluster.targets[node], [("grpc.enable_http_proxy", 0)]) as channel:
+            tenant, method, request = await self._capture(row, Endpoint(url, self._http, channel, self._upstream_url))
+            is_http = isinstance(request, HttpRequest)
             variants: Iterator[tuple[str, Any]] = http_variants(request) if is_http else rpc_variants(request)
             for label, variant in variants:
                 self.sent.append((time.monotonic(), f"{name}: {label}"))
@@ -122,8 +122,8 @@ class Attacker:
                 if is_accepted:
                     await self._reset(tenant, method, request)
 
-    async def _capture(self, row: Row, url: str) -> tuple[CapturingTenant, str, Any]:
-        tenant = CapturingTenant(self._deployment, url, f"t{next(self._tenant_ids)}")
+    async def _capture(self, row: Row, endpoint: Endpoint) -> tuple[CapturingTenant, str, Any]:
+        tenant = CapturingTenant(endpoint, f"t{next(self._tenant_ids)}")
         assert await tenant.http(f"PUT {STREAM}", content=b"data") == OK
         assert row.setup is None or await row.setup(tenant) == OK
         tenant.is_capturing = True
@@ -164,7 +164,8 @@ async def _send_http(url: str, request: HttpRequest) -> tuple[bool, str]:
 
 async def _send_rpc(channel: grpc.aio.Channel, method: str, request: bytes, bearer: str) -> tuple[bool, str]:
     """Return whether the request was accepted, and what is wrong with the first response."""
-    call: Any = channel.unary_stream(method)(request, metadata=(("authorization", bearer),), timeout=TIMEOUT_S)
+    stub: Any = channel.unary_stream(method)
+    call = stub(request, metadata=(("authorization", bearer),), timeout=TIMEOUT_S)
     try:
         await call.read()
     except grpc.aio.AioRpcError as error:

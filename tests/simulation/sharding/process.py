@@ -46,7 +46,7 @@ class ShardProcess(NodeProcess):
     def _build_config(self) -> Config:
         return replace(
             super()._build_config(),
-            shard=self.node.cluster.shard,
+            assigned_shard=self.node.cluster.shard,
             shards=self._deployment.slots.shard_count,
             directory=tuple(parse_address(node.address) for node in self._deployment.clusters[0].nodes),
             machine=self.node.name.partition("n")[2],  # Nodes with the same number share a machine for the balancer.
