@@ -222,7 +222,7 @@ async def test_renews_ttl_twice_per_ttl_however_often_it_wakes(wake_interval_s: 
     source = await start_source(TTL_S)
     with source.cursor() as cursor:
         started_s, renewals_s = now_s(), list[float]()
-        while len(renewals_s) < 5:
+        while now_s() - started_s < 9:
             await take(cursor)
             if source.linearizable[-1]:
                 renewals_s.append(now_s() - started_s)
