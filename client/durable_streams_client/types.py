@@ -465,7 +465,7 @@ class SubscriptionInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseRef:
+class SubscriptionLeaseRef:
     """A reference to a lease. The worker token proves that the caller holds it."""
 
     subscription: str
@@ -475,10 +475,10 @@ class LeaseRef:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseGrant:
+class SubscriptionLeaseGrant:
     """A lease and the work that it covers."""
 
-    lease: LeaseRef
+    lease: SubscriptionLeaseRef
     streams: tuple[PendingStream, ...]
     lease_s: float
 

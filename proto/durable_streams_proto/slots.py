@@ -74,7 +74,7 @@ class SlotMap:
 
     @classmethod
     def even(cls, shard_count: int) -> "SlotMap":
-        """Return the map of a new cluster, in which each shard owns one range of about the same size."""
+        """Return the map of a new deployment, in which each shard owns one range of about the same size."""
         if not 1 <= shard_count <= MAX_SHARDS:
             raise ValueError(f"the shard count must be between 1 and {MAX_SHARDS}, got {shard_count}")
         return cls(

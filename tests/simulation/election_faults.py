@@ -139,7 +139,7 @@ async def graceful_leadership_transfers(faults: FaultInjector) -> None:
 
 
 async def _transfer_leadership(faults: FaultInjector, leader: Node) -> None:
-    """Transfer leadership over slow links, so that rejections from the old leader arrive after the new one is known."""
+    """Transfer leadership on a slow network, so that the old leader's rejections arrive after the new one is known."""
     random, cluster, process = faults.random, faults.cluster, leader.process
     if process is None or process.paused or process.stopping or not process.is_serving:
         return

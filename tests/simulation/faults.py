@@ -247,7 +247,7 @@ async def clog_link(faults: FaultInjector) -> None:
 
 
 @fault(2)
-async def narrow_links(faults: FaultInjector) -> None:
+async def slow_networks(faults: FaultInjector) -> None:
     """Limit the bandwidth between one node and all others. The rates are low because the appends are tiny."""
     node, rates = faults.pick_node(), faults.cluster.network.bytes_per_s
     links = [link for other in faults.others(node) for link in ((node.name, other.name), (other.name, node.name))]

@@ -33,7 +33,7 @@ SEND_QUEUES = {lane: SendQueue(lane, PeerLimits()) for lane in Lane}
 FAILURE_DETECTION_S = (1.0, 2.5)
 """Range of the time after which both ends detect that a connection is dead."""
 TRANSMIT_INTERVAL_S = 0.02
-"""Interval at which a narrow link transmits a slice of its backlog."""
+"""Interval at which a slow network transmits a slice of its backlog."""
 
 
 class LinkConditions:
@@ -48,7 +48,7 @@ class LinkConditions:
 
 
 class Backlog:
-    """The payloads that wait on one lane of a narrow link."""
+    """The payloads that wait on one lane of a slow network."""
 
     def __init__(self, since_s: float) -> None:
         self.since_s = since_s
@@ -160,7 +160,7 @@ class Network:
         self.extra_latency_s: dict[Link, float] = {}
         """Extra latency per link, in seconds."""
         self.bytes_per_s: dict[Link, float] = {}
-        """Bandwidth of the narrow links."""
+        """Bandwidth of the slow networks."""
         self.sent_bytes: Counter[Link] = Counter()
         self._last_arrival_s: dict[tuple[NodeId, NodeId, Lane], float] = {}
         self.digest = 0

@@ -366,7 +366,7 @@ class NodeProcess:
                 now, admission=self.driver.admission, prepare=self.streams.expiry.prepare, syncing=syncing
             )
             assert not effects.batch, "a skipped step would have written to the store"
-            no_effects = Effects(effects.batch, outbox=released, hold_ms=idle_ms)
+            no_effects = Effects(effects.batch, outbox=released, batch_delay_ms=idle_ms)
             assert effects == no_effects, f"a skipped step would have had effects: {effects}"
             self.replica._gate._released = released
         return idle_ms

@@ -20,7 +20,7 @@ from durable_streams_proto.slots import MAX_SHARDS
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 
 _EPILOG = """\
-Any node accepts these commands on its --grpc address, and forwards changes to the leader. If the cluster has several
+Any node accepts these commands on its --grpc address, and forwards changes to the leader. If the deployment has several
 shards, status and members show all of them, and a change needs --shard.
 
 examples:
@@ -63,7 +63,7 @@ log lines, tasks and platform. This also works without a leader.
 _TRANSFER = (
     "Transfer leadership to NODE, or to the most up-to-date voter. Requests are delayed briefly but do not fail."
 )
-_SHARD_HELP = "the shard to change; required if the cluster has several"
+_SHARD_HELP = "the shard to change; required if the deployment has several"
 
 _Action = Callable[[argparse.Namespace], Coroutine[None, None, str]]
 

@@ -82,7 +82,7 @@ def _status_summary(response: StatusResponse) -> list[Sequence[str]]:
     if not response.shards:
         return [table]
     available = sum(shard.leader_confirmed for shard in response.shards)
-    return [[f"cluster {response.cluster or '-'}; {available} of {len(response.shards)} shards available"], table]
+    return [[f"deployment {response.cluster or '-'}; {available} of {len(response.shards)} shards available"], table]
 
 
 def _shard_row(shard: StatusResponse) -> Sequence[str]:
@@ -116,7 +116,7 @@ def _group_notes(group: StatusResponse) -> list[str]:
 def _member_table(
     response: StatusResponse, header: Sequence[str], cells: Callable[[MemberStatus], Sequence[str]]
 ) -> Sequence[str]:
-    """Return a table of the members of all groups. It has a SHARD column only if the cluster has several shards."""
+    """Return a table of the members of all groups. It has a SHARD column only if the deployment has several shards."""
     rows = [(str(group.shard), *cells(row)) for group in _groups(response) for row in group.members]
     first_column = 0 if _is_sharded(response) else 1
     return format_table_lines([row[first_column:] for row in [("SHARD", *header), *rows]])

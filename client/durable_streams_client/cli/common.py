@@ -223,12 +223,12 @@ async def read_blocks(descriptor: int) -> AsyncIterator[bytes]:
     """
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[bytes | OSError] = asyncio.Queue()
-    slots = threading.Semaphore(READ_AHEAD_BLOCKS)
+    permits = threading.Semaphore(READ_AHEAD_BLOCKS)
 
     def read() -> None:
         result: bytes | OSError = b"?"
         while result and not isinstance(result, OSError):
-            slots.acquire()
+            permits.acquire()
             try:
                 result = os.read(descriptor, BLOCK_BYTES)
             except OSError as error:
@@ -241,7 +241,7 @@ async def read_blocks(descriptor: int) -> AsyncIterator[bytes]:
     threading.Thread(target=read, name="input", daemon=True).start()
     while True:
         block = await queue.get()
-        slots.release()
+        permits.release()
         if isinstance(block, OSError):
             raise block
         if not block:

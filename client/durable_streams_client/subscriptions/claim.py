@@ -4,13 +4,13 @@ from collections.abc import Mapping
 from uuid import uuid4
 
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import CallOptions, LeaseGrant, Offset, PendingStream, StreamAck
+from durable_streams_client.types import CallOptions, Offset, PendingStream, StreamAck, SubscriptionLeaseGrant
 
 
 class Claim:
     """An exclusive lease on pending work. It lasts as long as the worker keeps calling ``ack``."""
 
-    def __init__(self, session: Session, grant: LeaseGrant) -> None:
+    def __init__(self, session: Session, grant: SubscriptionLeaseGrant) -> None:
         self._session = session
         self._lease = grant.lease
         self.subscription: str = grant.lease.subscription

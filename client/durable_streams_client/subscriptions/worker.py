@@ -45,7 +45,7 @@ POLL_INTERVAL_S = 30.0
 log = logging.getLogger(__name__)
 
 
-class ActiveLease:
+class SubscriptionLeaseKeeper:
     """A claim in progress: tracks the processed offsets and sends heartbeats until it ends or is lost.
 
     Attributes:
@@ -258,7 +258,7 @@ class Worker:
         """Subscriptions that may have work, each with the idempotency key of its next claim."""
         self._progress: dict[str, dict[str, Offset]] = {}
         """By subscription and path, the processed offsets that may not be acknowledged yet."""
-        self._lease: ActiveLease | None = None
+        self._lease: SubscriptionLeaseKeeper | None = None
         self._yielded: tuple[str, Offset] | None = None
         """The path and end offset of the item that the caller is processing."""
         self._backoff = Backoff(SystemRandom().random)
@@ -282,7 +282,7 @@ class Worker:
                     return work
         raise StopAsyncIteration
 
-    async def _next_work(self, lease: ActiveLease) -> WorkItem | None:
+    async def _next_work(self, lease: SubscriptionLeaseKeeper) -> WorkItem | None:
         """Return the next item, or end the lease if there is none."""
         while lease.remaining:
             path = next(iter(lease.remaining))
@@ -321,11 +321,11 @@ class Worker:
         except _HandlerError as wrapper:
             raise wrapper.error from None
 
-    async def _process_all(self, lease: ActiveLease, handler: Handler, concurrency: int) -> None:
-        slots = asyncio.Semaphore(concurrency)
+    async def _process_all(self, lease: SubscriptionLeaseKeeper, handler: Handler, concurrency: int) -> None:
+        permits = asyncio.Semaphore(concurrency)
 
         async def process(path: str) -> None:
-            async with slots:
+            async with permits:
                 while path in lease.remaining and (page := await lease.read(path)) is not None:
                     try:
                         await handler(WorkItem(lease.claim.subscription, path, page, lease.claim.generation))
@@ -350,7 +350,7 @@ class Worker:
             if all_done.done() and not all_done.cancelled():
                 all_done.exception()
 
-    async def _finish(self, lease: ActiveLease) -> None:
+    async def _finish(self, lease: SubscriptionLeaseKeeper) -> None:
         if await lease.ack(done=True):
             self._add_candidate(lease.claim.subscription)
         self._drop_lease()
@@ -381,7 +381,7 @@ class Worker:
 
     # ---------------------------------------------------------------------------------------------------- finding work
 
-    async def _acquire(self) -> ActiveLease | None:
+    async def _acquire(self) -> SubscriptionLeaseKeeper | None:
         """Wait for work and claim it. Return None after ``idle_s`` without any."""
         if not self._entered:
             raise RuntimeError("use `async with ... as worker`, which releases unfinished work on exit")
@@ -393,7 +393,7 @@ class Worker:
                 name, idempotency_key = next(iter(self._candidates.items()))
                 if (claim := await self._claim(name, idempotency_key)) is not None:
                     progress = self._progress.setdefault(name, {})
-                    self._lease = ActiveLease(self._session, claim, progress, self._max_bytes)
+                    self._lease = SubscriptionLeaseKeeper(self._session, claim, progress, self._max_bytes)
                     return self._lease
             wait_s = (
                 POLL_INTERVAL_S if self._idle_s is None else min(POLL_INTERVAL_S, started_s + self._idle_s - _now())

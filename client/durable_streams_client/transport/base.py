@@ -12,8 +12,6 @@ from durable_streams_client.types import (
     CreateRequest,
     CreateResult,
     HeadResult,
-    LeaseGrant,
-    LeaseRef,
     Listing,
     Offset,
     Page,
@@ -24,6 +22,8 @@ from durable_streams_client.types import (
     SigningKey,
     StreamAck,
     SubscriptionInfo,
+    SubscriptionLeaseGrant,
+    SubscriptionLeaseRef,
     SubscriptionSpec,
 )
 
@@ -58,15 +58,17 @@ class SubscriptionTransport(Protocol):
         """Remove explicit links."""
         ...
 
-    async def claim(self, name: str, worker: str, options: CallOptions) -> LeaseGrant:
+    async def claim(self, name: str, worker: str, options: CallOptions) -> SubscriptionLeaseGrant:
         """Acquire the lease on the pending work."""
         ...
 
-    async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], options: CallOptions, *, done: bool) -> bool:
+    async def ack(
+        self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], options: CallOptions, *, done: bool
+    ) -> bool:
         """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending."""
         ...
 
-    async def release(self, lease: LeaseRef, options: CallOptions) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, options: CallOptions) -> None:
         """End the lease without acknowledging anything."""
         ...
 

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 
 WINDOW_BATCHES = 128
-"""The number of slots. It must be large enough to keep a node busy while responses are in transit."""
+"""The number of permits. It must be large enough to keep a node busy while responses are in transit."""
 GRANT_BATCHES = 32
-"""The slots granted per event loop iteration. The node can start on these batches while the client encodes more."""
-MAX_HOLD_S = 0.025
-"""The time after which an unacknowledged batch loses its slot.
+"""The permits granted per event loop iteration. The node can start on these batches while the client encodes more."""
+PERMIT_TIMEOUT_S = 0.025
+"""The time after which an unacknowledged batch loses its permit.
 
 Stalled streams therefore cannot block the others, and a distant cluster still gets about 5,000 batches per second.
 """
@@ -25,23 +25,23 @@ SendBatch = Callable[[], bool]
 
 
 class SendWindow:
-    """A limit on the partial batches in flight. Producers get free slots in the order in which they asked."""
+    """A limit on the partial batches in flight. Producers get free permits in the order in which they asked."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[SendBatch, Context]] = deque()
-        self._held_until_s: OrderedDict[SendBatch, float] = OrderedDict()
-        """The holders of slots and the expiry time of each, earliest first."""
+        self._expires_at_s: OrderedDict[SendBatch, float] = OrderedDict()
+        """The holders of permits and the expiry time of each, earliest first."""
         self._is_grant_scheduled = False
         self._expiry_timer: asyncio.TimerHandle | None = None
 
     def request(self, send: SendBatch) -> None:
-        """Call ``send`` once a slot is free, but not before the next event loop iteration."""
+        """Call ``send`` once a permit is free, but not before the next event loop iteration."""
         self._waiting.append((send, copy_context()))  # The context holds the caller's trace.
         self._schedule_grant()
 
     def release(self, send: SendBatch) -> None:
-        """Free the slot that ``send`` holds, if any."""
-        if self._held_until_s.pop(send, None) is not None and self._waiting:
+        """Free the permit that ``send`` holds, if any."""
+        if self._expires_at_s.pop(send, None) is not None and self._waiting:
             self._schedule_grant()
 
     def _schedule_grant(self) -> None:
@@ -52,17 +52,17 @@ class SendWindow:
     def _grant(self) -> None:
         self._is_grant_scheduled = False
         loop = asyncio.get_running_loop()
-        now_s, held_until_s = loop.time(), self._held_until_s
-        while held_until_s and next(iter(held_until_s.values())) <= now_s:
-            held_until_s.popitem(last=False)
-        for _ in range(min(len(self._waiting), WINDOW_BATCHES - len(held_until_s), GRANT_BATCHES)):
+        now_s, expires_at_s = loop.time(), self._expires_at_s
+        while expires_at_s and next(iter(expires_at_s.values())) <= now_s:
+            expires_at_s.popitem(last=False)
+        for _ in range(min(len(self._waiting), WINDOW_BATCHES - len(expires_at_s), GRANT_BATCHES)):
             send, context = self._waiting.popleft()
             if context.run(send):
-                held_until_s[send] = now_s + MAX_HOLD_S
-        if self._waiting and len(held_until_s) < WINDOW_BATCHES:
+                expires_at_s[send] = now_s + PERMIT_TIMEOUT_S
+        if self._waiting and len(expires_at_s) < WINDOW_BATCHES:
             self._schedule_grant()
         elif self._waiting and self._expiry_timer is None:
-            self._expiry_timer = loop.call_at(next(iter(held_until_s.values())), self._on_expiry)
+            self._expiry_timer = loop.call_at(next(iter(expires_at_s.values())), self._on_expiry)
 
     def _on_expiry(self) -> None:
         self._expiry_timer = None

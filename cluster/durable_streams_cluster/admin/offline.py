@@ -14,7 +14,7 @@ from durable_streams_cluster.replica.bootstrap import derive_cluster_id
 from durable_streams_cluster.replica.unsafe_recovery import DataDirInfo, LogSummary
 from durable_streams_cluster.storage import identity, keys, quarantine
 from durable_streams_cluster.storage.ballast import stat_disk
-from durable_streams_cluster.storage.data_dir import is_shard_directory
+from durable_streams_cluster.storage.data_dir import is_shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.storage.kv import BallastTooSmall, ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
@@ -54,7 +54,7 @@ def inspect_data_dir(path: Path) -> DataDirInfo:
     """
     try:
         if not _exists(path / "identity") and not _exists(path / "db"):
-            if shard := min(filter(is_shard_directory, path.glob("*")), default=None):
+            if shard := min(filter(is_shard_data_dir, path.glob("*")), default=None):
                 raise ConfigError(f"{path} holds several shards. Next step: pass the directory of one, such as {shard}")
             raise ConfigError(f"{path} is not a data directory. Next step: pass the --data-dir of a stopped node")
         return _inspect(path)

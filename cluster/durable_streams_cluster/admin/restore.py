@@ -22,7 +22,7 @@ from durable_streams_cluster.storage.data_dir import (
     METADATA_FILES,
     RESTORE_DIR,
     DataDir,
-    shard_directory,
+    shard_data_dir,
     sync_directory,
     write_file_atomic,
 )
@@ -103,7 +103,7 @@ def _select_directories(backup: Manifest, directory: Path, shard: int | None) ->
     """Return the data directory of each shard to restore, in the order of the shard numbers."""
     count = len(backup.shards)
     if shard is None and count > 1:
-        return {number: shard_directory(directory, number, count) for number in range(count)}
+        return {number: shard_data_dir(directory, number, count) for number in range(count)}
     if shard is not None and not 0 <= shard < count:
         raise ConfigError(f"backup {backup.id} has no shard {shard}. Next step: pass a --shard from 0 to {count - 1}")
     return {shard or 0: directory}

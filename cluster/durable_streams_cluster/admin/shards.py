@@ -102,7 +102,7 @@ class ShardAdmin:
         """Execute a change on the shard that it names. Raises BadRequest if that is missing or does not exist."""
         # This node's shard is no default: behind a shared port or a load balancer, the caller did not choose it.
         if self._shard_count > 1 and not request.HasField("shard"):
-            rule = f"is required, because the cluster has {self._shard_count} shards"
+            rule = f"is required, because the deployment has {self._shard_count} shards"
             raise BadRequest("shard", f"{rule}. Next step: pass one from 0 to {self._shard_count - 1}, as in --shard 0")
         shard = request.shard
         self._check_exists(shard)

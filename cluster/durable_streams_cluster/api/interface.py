@@ -206,7 +206,7 @@ class ListedStream(StreamInfo, frozen=True, kw_only=True):
     fork_count: int = 0
     """The number of direct forks, including deleted ones that still have forks of their own."""
     shard: int | None = None
-    """The shard that stores the stream, or None if the cluster has only one."""
+    """The shard that stores the stream, or None if the deployment has only one."""
 
 
 class Listing(msgspec.Struct, frozen=True):

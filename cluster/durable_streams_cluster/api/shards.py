@@ -46,7 +46,7 @@ class CallServer(Protocol):
 
 
 class ShardCalls(CallServer, Protocol):
-    """A node's calls to the shards of its cluster, including its own."""
+    """A node's calls to the shards of its deployment, including its own."""
 
     @property
     def shard(self) -> int:
@@ -101,7 +101,7 @@ class ControlCalls(Protocol):
 
 
 class SingleShardCalls:
-    """The ``ShardCalls`` of a cluster with one shard. Every call runs on this node."""
+    """The ``ShardCalls`` of a deployment with one shard. Every call runs on this node."""
 
     shard = 0
     slots = SlotMap.even(1)

@@ -19,7 +19,7 @@ MAX_STALE_MS = 3_600_000
 It outlasts a short outage of the issuer, and bounds how long an attacker who blocks fetches can use a revoked key.
 """
 MAX_WAITERS = 1000
-"""Maximum number of requests that wait for a fetch. Anyone can send a token that waits, and each holds a call slot."""
+"""Maximum number of requests that wait for a fetch. Anyone can send a token that waits, and each holds a permit."""
 
 log = logging.getLogger(__name__)
 

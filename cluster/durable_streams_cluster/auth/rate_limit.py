@@ -17,7 +17,7 @@ BURST_S = 1.0
 class PrincipalLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The limits of one principal. None means unlimited.
 
-    The first three apply per node or gateway, and the storage quotas apply to the whole cluster.
+    The first three apply per node or gateway, and the storage quotas apply to the whole deployment.
     """
 
     requests_per_second: float | None = None

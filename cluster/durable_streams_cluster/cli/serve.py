@@ -81,9 +81,9 @@ def load_node_config(parser: CommandParser, argv: Sequence[str], environ: Mappin
         shard_config(config, 0, config.data_dir)  # Reports an error once, before any process starts.
         return config
     # Not at the top, because `config check` works in the base install.
-    from durable_streams_cluster.storage.data_dir import shard_directory
+    from durable_streams_cluster.storage.data_dir import shard_data_dir
 
-    directory = shard_directory(Path(config.data_dir), worker, config.shards)
+    directory = shard_data_dir(Path(config.data_dir), worker, config.shards)
     return shard_config(config, worker, str(directory))
 
 

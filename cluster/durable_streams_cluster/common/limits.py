@@ -103,7 +103,7 @@ MAX_COMMAND_BYTES = MAX_APPEND_BYTES + 256 * KIB
 """Maximum encoded size of one command. A node rejects a larger one before it reaches the log or the transport."""
 
 MIN_TRANSFER_BYTES_PER_S = 64 * KIB
-"""Rate of the narrowest client link on which the largest request or response must still succeed: 0.5 Mbit/s."""
+"""Rate of the slowest client network on which the largest request or response must still succeed: 0.5 Mbit/s."""
 
 DISK_RESERVE_BYTES = 512 * MIB
 """Default free space below which appends are rejected, capped at an eighth of the disk. See ``DiskPlan``."""
@@ -145,7 +145,7 @@ MAX_INBOUND_LINKS = 2048
 
 
 def transfer_time_s(size: int) -> float:
-    """Return the time that a timeout must allow for transferring ``size`` bytes over a narrow link."""
+    """Return the time that a timeout must allow for transferring ``size`` bytes over a slow network."""
     return size / MIN_TRANSFER_BYTES_PER_S
 
 

@@ -22,16 +22,16 @@ def size_class(size_bytes: int) -> int:
 class WorkQueue:
     """A concurrency limit under which a small job never waits for a much larger one.
 
-    Each size class has its own slots. Within a class, jobs start in the order of their virtual finish times
+    Each size class has its own permits. Within a class, jobs start in the order of their virtual finish times
     (self-clocked fair queueing), so a small job overtakes a backlog of larger ones but cannot starve them.
     """
 
-    def __init__(self, slots_per_class: int = 1) -> None:
-        self._classes = [_ClassQueue(slots_per_class) for _ in SIZE_CLASSES]
+    def __init__(self, permits_per_class: int = 1) -> None:
+        self._classes = [_ClassQueue(permits_per_class) for _ in SIZE_CLASSES]
 
     @asynccontextmanager
-    async def slot(self, size_bytes: int) -> AsyncIterator[None]:
-        """Wait for a slot for a job that processes ``size_bytes``, and hold it for the duration of the context."""
+    async def permit(self, size_bytes: int) -> AsyncIterator[None]:
+        """Wait for a permit for a job that processes ``size_bytes``, and hold it for the duration of the context."""
         queue = self._classes[size_class(size_bytes)]
         await queue.acquire(size_bytes)
         try:
@@ -41,10 +41,10 @@ class WorkQueue:
 
 
 class _ClassQueue:
-    """The slots and the waiting jobs of one size class."""
+    """The permits and the waiting jobs of one size class."""
 
-    def __init__(self, slots: int) -> None:
-        self._free_slots = slots
+    def __init__(self, permits: int) -> None:
+        self._free_permits = permits
         self._virtual_time = 0
         """The virtual finish time, in bytes, of the job that left the queue last."""
         self._arrivals = count()
@@ -52,15 +52,15 @@ class _ClassQueue:
         """A heap, ordered by virtual finish time and then by arrival."""
 
     async def acquire(self, size_bytes: int) -> None:
-        if self._free_slots:
-            self._free_slots -= 1
+        if self._free_permits:
+            self._free_permits -= 1
             return
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         heapq.heappush(self._waiters, (self._virtual_time + max(size_bytes, 1), next(self._arrivals), granted))
         try:
             await granted
         except asyncio.CancelledError:
-            if not granted.cancelled():  # The slot was granted just before the cancellation.
+            if not granted.cancelled():  # The permit was granted just before the cancellation.
                 self.release()
             raise
 
@@ -70,4 +70,4 @@ class _ClassQueue:
             if not granted.cancelled():
                 granted.set_result(None)
                 return
-        self._free_slots += 1
+        self._free_permits += 1

@@ -163,7 +163,7 @@ class Driver:
         """Fail requests that have waited longer than ``Limits.proposal_timeout_s``.
 
         For writes, the timeout restarts while a slow transfer of log entries makes progress. They are about to commit,
-        and a client that retried them would add a second copy to the congested link.
+        and a client that retried them would add a second copy to the congested network.
 
         With ``exiting``, fail all requests because the node is about to exit. A client that gets no response would
         retry, and its write could be stored twice.

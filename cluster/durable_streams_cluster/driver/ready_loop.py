@@ -309,8 +309,8 @@ class ReadyLoop:
             self._complete(effects.completions)
         if effects.has_more:
             self._steps.run_soon()
-        if effects.hold_ms:
-            self._steps.run_within(effects.hold_ms)
+        if effects.batch_delay_ms:
+            self._steps.run_within(effects.batch_delay_ms)
         if not self._elected.done() and self._replica.is_active_leader:
             self._elected.set_result(None)
 

@@ -188,13 +188,13 @@ class _FilteringResolver(AbstractResolver):
 
     def __init__(self, *, allow_private: bool) -> None:
         self._allow_private = allow_private
-        self._lookup_slots = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
+        self._lookup_permits = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
         """Return the allowed addresses of a host. Raises OSError if there are none."""
-        async with self._lookup_slots:
+        async with self._lookup_permits:
             addresses = await _resolve_in_thread(host, port, family)
         if self._allow_private:
             return addresses

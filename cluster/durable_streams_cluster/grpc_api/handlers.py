@@ -343,5 +343,5 @@ class StreamsHandlers:
         """Call ``decode``, in a thread if the body is large, so that it does not block the event loop."""
         if size <= MAX_INLINE_DECODE_BYTES:
             return decode()
-        async with self._decode_queue.slot(size):
+        async with self._decode_queue.permit(size):
             return await asyncio.to_thread(decode)

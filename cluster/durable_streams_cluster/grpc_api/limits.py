@@ -30,7 +30,7 @@ from durable_streams_proto.v1.streams_pb2 import WriteResponseBatch
 SLOW_REQUEST_THRESHOLD_S = 0.1
 """A request that takes longer than this to arrive is slow. Few slow requests may be arriving at once."""
 SLOW_REQUEST_TIMEOUT_S = 30.0
-"""Timeout for receiving a slow request, such as a large one or one on a high-latency link."""
+"""Timeout for receiving a slow request, such as a large one or one on a high-latency network."""
 UNAUTHENTICATED_UNSENT_BYTES = 4 * MIB
 """Total size of the large responses that may be on their way to callers without credentials. One may exceed it."""
 SMALL_RESPONSE_BYTES = 4 * KIB
@@ -182,20 +182,20 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
 
     async def _read_request(self, context: "_CallContext", *, has_credentials: bool) -> Any:
         read_task = asyncio.ensure_future(context.read())
-        # The relay bounds the requests of callers without credentials, so they take no slot from the others.
-        slots = 1 if has_credentials else 0
+        # The relay bounds the requests of callers without credentials, so they take no permit from the others.
+        permits = 1 if has_credentials else 0
         try:
             await asyncio.wait({read_task}, timeout=SLOW_REQUEST_THRESHOLD_S)
             if not read_task.done():
-                if self._slow_requests + slots > self._max_slow_requests:
+                if self._slow_requests + permits > self._max_slow_requests:
                     await context.abort(
                         grpc.StatusCode.RESOURCE_EXHAUSTED, "too many requests are arriving slowly; nothing was stored"
                     )
-                self._slow_requests += slots
+                self._slow_requests += permits
                 try:
                     await asyncio.wait({read_task}, timeout=SLOW_REQUEST_TIMEOUT_S)
                 finally:
-                    self._slow_requests -= slots
+                    self._slow_requests -= permits
             if not read_task.done():
                 await context.abort(
                     grpc.StatusCode.DEADLINE_EXCEEDED, f"the request did not arrive within {SLOW_REQUEST_TIMEOUT_S:g} s"

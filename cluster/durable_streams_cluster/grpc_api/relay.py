@@ -2,9 +2,9 @@
 
 gRPC's C core accepts connections and buffers messages on its own threads. It offers no way to close a connection, to
 stop reading from one, or to see how much of a message has arrived. Clients without credentials could therefore take
-every connection slot and any amount of memory. The relay owns the public port and forwards bytes to the gRPC server on
-a loopback port. It does not interpret them, so TLS and client certificates still end in gRPC. The interceptor in
-``limits`` tells the relay which connections have authenticated and how many bytes have arrived as whole messages.
+the whole connection limit and any amount of memory. The relay owns the public port and forwards bytes to the gRPC
+server on a loopback port. It does not interpret them, so TLS and client certificates still end in gRPC. The interceptor
+in ``limits`` tells the relay which connections have authenticated and how many bytes have arrived as whole messages.
 """
 
 import asyncio
@@ -70,7 +70,7 @@ class GrpcRelay:
                 listener,
                 lambda: RelayedConnection(self, server_port),
                 tls=None,
-                free_slots=lambda: self.limits.connections - len(self.connections),
+                free_capacity=lambda: self.limits.connections - len(self.connections),
                 unauthenticated=self.unauthenticated,
             )
             for listener in sockets
@@ -102,7 +102,7 @@ class GrpcRelay:
             connection.abort()
 
     def remove(self, connection: "RelayedConnection") -> None:
-        """Free the slot of a connection."""
+        """Stop counting a connection against the limit."""
         self.connections.discard(connection)
         self.unauthenticated.discard(connection)
         if self.by_peer.get(connection.peer) is connection:

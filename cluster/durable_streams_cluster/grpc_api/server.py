@@ -142,7 +142,7 @@ def channel_options(limits: GrpcLimits, *, reuse_port: bool = False) -> list[tup
         ("grpc.keepalive_permit_without_calls", 1),
         # By default, pings stop after two have been sent without data.
         ("grpc.http2.max_pings_without_data", 0),
-        # Use a fixed flow-control window. The pings that size it dynamically wait behind data on a narrow link, and
+        # Use a fixed flow-control window. The pings that size it dynamically wait behind data on a slow network, and
         # their timeout closes the connection even while data arrives. Window updates also show the sender progress.
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", MIB),

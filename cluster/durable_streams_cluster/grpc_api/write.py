@@ -30,7 +30,7 @@ It must be shorter than ``server.SHUTDOWN_GRACE_S``, so that the last responses 
 """
 MAX_UNANSWERED = 4096
 """Maximum number of unanswered requests per call. Above it, reading pauses until some are answered."""
-MAX_HELD_BYTES = 8 * MIB
+MAX_DEFERRED_BYTES = 8 * MIB
 """Maximum size of a call's requests that wait for a lookup or behind one. Above it, reading pauses."""
 MAX_BATCH_RESPONSES = 1000
 """Maximum number of responses in one message."""
@@ -87,7 +87,7 @@ class WriteCall:
         """The number of held or submitted requests that have no outcome yet."""
         self._tasks = asyncio.TaskGroup()
         self._order = WriteOrder(self._tasks)
-        self._held_bytes = 0
+        self._deferred_bytes = 0
         self._is_submitting = False
         """Whether a batch of requests is being submitted."""
         self._is_input_closed = False
@@ -163,7 +163,7 @@ class WriteCall:
                 handler.authorize(operation, principal)
                 command = handler.decode_nowait(operation, body_bytes) or await handler.decode(principal, operation)
                 if callable(command) or (order.last_by_path and order.must_wait(operation.path, _source(operation))):
-                    future = self._hold(request, operation, command)
+                    future = self._defer(request, operation, command)
                 else:
                     future = handler.submit(command, request.traceparent)
             except (BadRequest, ClusterError, RpcFailure) as error:
@@ -178,12 +178,14 @@ class WriteCall:
             if count % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
             while not self._is_stopped and (
-                self._in_flight + len(self._responses) > MAX_UNANSWERED or self._held_bytes > MAX_HELD_BYTES
+                self._in_flight + len(self._responses) > MAX_UNANSWERED or self._deferred_bytes > MAX_DEFERRED_BYTES
             ):
                 self._has_capacity.clear()
                 await self._has_capacity.wait()
 
-    def _hold(self, request: pb.WriteRequest, operation: WriteOperation, command: WriteCommand | Lookup) -> WriteFuture:
+    def _defer(
+        self, request: pb.WriteRequest, operation: WriteOperation, command: WriteCommand | Lookup
+    ) -> WriteFuture:
         """Submit a request outside the read loop, and return the future of its outcome."""
         future, size, traceparent = WriteFuture(), request.ByteSize(), request.traceparent
 
@@ -193,10 +195,10 @@ class WriteCall:
                 self._handler.submit(decoded, traceparent).add_done_callback(future.set_result)
             except (BadRequest, ClusterError, RpcFailure) as error:
                 future.set_result(error)
-            self._held_bytes -= size
+            self._deferred_bytes -= size
             self._has_capacity.set()
 
-        self._held_bytes += size
+        self._deferred_bytes += size
         self._order.hold(operation.path, _source(operation), submit)
         return future
 

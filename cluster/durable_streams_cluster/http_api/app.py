@@ -348,7 +348,7 @@ class HttpApp:
         budget = self._body_budget(principal)
         budget.reserve(len(body))
         try:
-            async with self._decode_queue.slot(len(body)):
+            async with self._decode_queue.permit(len(body)):
                 return await asyncio.to_thread(decode, *args)
         finally:
             budget.release(len(body))
@@ -481,7 +481,7 @@ class HttpApp:
 
 
 def _extend_timeout(timeout: asyncio.Timeout, received_bytes: int, max_left_s: float) -> None:
-    """Credit the time that a narrow link needs for the received bytes, leaving at most ``max_left_s``."""
+    """Credit the time that a slow network needs for the received bytes, leaving at most ``max_left_s``."""
     deadline_s = timeout.when()
     assert deadline_s is not None
     latest_s = asyncio.get_running_loop().time() + max_left_s

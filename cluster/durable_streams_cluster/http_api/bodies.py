@@ -80,7 +80,7 @@ class BodyDecompressor:
     async def _gunzip(self, body: bytes, max_bytes: int, principal: Principal, budget: BodyBudget) -> bytes | None:
         if max_bytes <= INLINE_GUNZIP_BYTES:
             return gunzip(body, max_bytes)
-        async with self._queue.slot(max_bytes):
+        async with self._queue.permit(max_bytes):
             self._auth.check_append_bytes(principal)  # Its earlier bodies in the queue may have used up the limit.
             budget.reserve(max_bytes, held_bytes=len(body))
             try:

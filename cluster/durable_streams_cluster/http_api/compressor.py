@@ -81,7 +81,7 @@ class ResponseCompressor:
     async def _run(self, key: tuple[int, str, Selection], body: bytes, source: BodySource | None) -> _Result:
         _, variant, selection = key
         try:
-            async with self._queue.slot(len(body)):
+            async with self._queue.permit(len(body)):
                 compressed = await asyncio.to_thread(codings.compress, body, selection)
         finally:
             self._budget.unsent_bytes -= len(body)

@@ -46,7 +46,7 @@ class PageRenderer:
 
     async def _render(self, page: Page, encode: Encode) -> None:
         try:
-            async with self._queue.slot(page.size):
+            async with self._queue.permit(page.size):
                 for _ in encode(page):
                     await asyncio.sleep(0)
         finally:

@@ -761,7 +761,7 @@ class Connection(asyncio.Protocol):
         if len(lingering) < self.server_state.max_lingering:
             lingering.add(self)
             self.server_state.connections.discard(self)
-            self.server_state.unauthenticated.discard(self)  # Evicting it would not free a slot.
+            self.server_state.unauthenticated.discard(self)  # Evicting it would not make room.
             if self.transport.can_write_eof():  # TLS has no half-close, but the response has a content-length.
                 self.transport.write_eof()
         else:

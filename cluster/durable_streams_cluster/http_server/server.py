@@ -116,7 +116,7 @@ class HttpServer:
                 listener,
                 self._create_protocol,
                 tls=self._tls,
-                free_slots=self._free_slots,
+                free_capacity=self._free_capacity,
                 unauthenticated=self.state.unauthenticated,
             )
             for listener in sockets
@@ -198,7 +198,7 @@ class HttpServer:
             state.all_closed.clear()
             await state.all_closed.wait()
 
-    def _free_slots(self) -> int:
+    def _free_capacity(self) -> int:
         return self.state.limits.max_connections - len(self.state.connections)
 
     def _create_protocol(self) -> Connection:

@@ -92,7 +92,7 @@ class Acceptor:
         protocol: Creates the protocol of each connection.
         retry_s: Delay after a failed accept.
         tls: None disables TLS.
-        free_slots: Returns how many more connections the server allows. A TLS connection beyond that evicts an
+        free_capacity: Returns how many more connections the server allows. A TLS connection beyond that evicts an
             unauthenticated one or, if there is none, is closed before the handshake. Plaintext connections are always
             passed on, so that the protocol can send an error.
         unauthenticated: Holds each connection during its TLS handshake.
@@ -106,7 +106,7 @@ class Acceptor:
         retry_s: float = RETRY_S,
         *,
         tls: TlsProvider | None,
-        free_slots: Callable[[], int],
+        free_capacity: Callable[[], int],
         unauthenticated: UnauthenticatedPool,
     ) -> None:
         self._name = name
@@ -115,7 +115,7 @@ class Acceptor:
         self._loop = asyncio.get_running_loop()
         self._retry_s = retry_s
         self._tls = tls
-        self._free_slots = free_slots
+        self._free_capacity = free_capacity
         self._unauthenticated = unauthenticated
         self._retry: asyncio.TimerHandle | None = None
         self._failing = False
@@ -167,7 +167,7 @@ class Acceptor:
                 _log.info("resumed accepting connections", extra={"fields": {"listener": self._name}})
             if (
                 self._tls is not None
-                and len(self._handshakes) >= self._free_slots()
+                and len(self._handshakes) >= self._free_capacity()
                 and not self._unauthenticated.evict()
             ):
                 connection.close()

@@ -53,7 +53,7 @@ class UnauthenticatedPool:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, connection: Hashable, host: str, abort: Callable[[], None]) -> None:
-        """Add a new connection. ``abort`` must close it and free its slot before returning."""
+        """Add a new connection. ``abort`` must close it and make room before returning."""
         self._members[connection] = _Member(host, self._now_s(), abort)
         self._by_host.setdefault(host, OrderedDict())[connection] = None
 
@@ -70,7 +70,7 @@ class UnauthenticatedPool:
             asyncio.get_running_loop().call_soon(work)
 
     def evict(self) -> bool:
-        """Free one connection slot. Return False if the pool is empty."""
+        """Make room for one connection. Return False if the pool is empty."""
         if not self._members:
             return False
         connections = max(self._by_host.values(), key=len)

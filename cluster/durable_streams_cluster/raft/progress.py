@@ -17,7 +17,7 @@ Heartbeat replies say nothing about it, because heartbeats overtake it. The tran
 this timeout only covers messages that the peer dropped.
 """
 LARGE_PROBE_BYTES = 64 * KIB
-"""A probe above this size gets the same timeout. Repeating it after every heartbeat would congest a narrow link."""
+"""A probe above this size gets the same timeout. Repeating it after every heartbeat would congest a slow network."""
 
 
 NEVER_ACTIVE_TICKS = 1 << 30

@@ -72,7 +72,7 @@ class Effects(msgspec.Struct, Generic[W]):
     state_replaced: bool = False
     """Whether a snapshot replaced the state, so that all readers must be notified."""
     events: list[ReplicaEvent] = []
-    hold_ms: int = 0
-    """If nonzero, writes are held for group commit, and a step is due after this long even without new input."""
+    batch_delay_ms: int = 0
+    """If nonzero, writes are delayed for group commit, and a step is due after this long even without new input."""
     has_more: bool = False
     """Whether work remains, so that another step is due even without new input."""

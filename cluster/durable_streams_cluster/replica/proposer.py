@@ -17,7 +17,7 @@ from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_prop
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.streams.commands import Append, estimate_size, is_expensive_to_apply, is_urgent
 
-HOLD_MS = 20
+MAX_BATCH_DELAY_MS = 20
 """Maximum time that writes wait for the entry in flight; several times the commit latency of a nearby quorum."""
 MAX_EXPENSIVE_COMMANDS_PER_ENTRY = 16
 """Maximum number of expensive commands (``is_expensive_to_apply``) in one entry, which is applied without yielding.
@@ -117,7 +117,7 @@ class Proposer(Generic[W]):
 
     @property
     def is_batching(self) -> bool:
-        """Whether this node is the leader and would hold a new write to share an entry with later ones.
+        """Whether this node is the leader and would delay a new write to share an entry with later ones.
 
         An entry costs the leader and each follower as much time as 20 small appends (measured). Only one is therefore
         in flight at a time.
@@ -125,25 +125,26 @@ class Proposer(Generic[W]):
         return self._core.has_uncommitted and self._core.may_propose
 
     def delay_ms(self, monotonic_ms: int, *, syncing: bool) -> int | None:
-        """Return how many milliseconds ``append`` would hold the queued writes, or None if it has work to do now."""
+        """Return how many milliseconds ``append`` would delay the queued writes, or None if it has work to do now."""
         if not (self._forwarded or self._local.has_unsent):
             return 0
         if not self._core.has_uncommitted:
             return None
-        delay_ms = max(0, self._appended_ms + HOLD_MS - monotonic_ms)
+        delay_ms = max(0, self._appended_ms + MAX_BATCH_DELAY_MS - monotonic_ms)
         return delay_ms if delay_ms or syncing else None
 
     def append(self, now: Now, prepare: Prepare, *, syncing: bool) -> int:
-        """Append the queued local and forwarded writes, or hold them for a larger batch.
+        """Append the queued local and forwarded writes, or delay them for a larger batch.
 
         Local writes stay queued while too many bytes are unapplied (backpressure). Without a quorum, they then time out
         as certainly not stored, which frees their share of the admission limits.
 
-        With a distant quorum, rounds overlap: writes wait at most ``HOLD_MS`` for the entry in flight. While the local
-        disk is still ``syncing`` that entry, they keep waiting, since another entry could only queue for the disk.
+        With a distant quorum, rounds overlap: writes wait at most ``MAX_BATCH_DELAY_MS`` for the entry in flight. While
+        the local disk is still ``syncing`` that entry, they keep waiting, since another entry could only queue for the
+        disk.
 
         Returns:
-            How many more milliseconds the writes may be held; 0 if none are held or they wait for the fsync.
+            How many more milliseconds the writes may be delayed; 0 if none are delayed or they wait for the fsync.
         """
         local, self._is_throttled = self._local, False
         delay_ms = self.delay_ms(now.monotonic_ms, syncing=syncing)

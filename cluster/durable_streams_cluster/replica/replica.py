@@ -383,7 +383,7 @@ class Replica(Generic[W, R]):
         self.conf_changes.step(self.time.at(now), now)
         for request_id, _ in self._barriers.start_requests():
             self.core.read_index(ReadContext(None, request_id))
-        effects.hold_ms = self.proposer.append(now, prepare, syncing=syncing)
+        effects.batch_delay_ms = self.proposer.append(now, prepare, syncing=syncing)
 
     def _install(self, effects: Effects[W], ready: Ready | None, snapshot: ReceivedSnapshot, now: Now) -> None:
         """Switch to a received snapshot if the core accepted it. Nothing else is applied in that step."""

@@ -34,7 +34,7 @@ WINDOW_CHUNKS = 4
 WINDOW_BYTES = WINDOW_CHUNKS * CHUNK_BYTES
 """Limits on the chunks in flight to one follower.
 
-Without the byte limit, oversized chunks would queue up on a slow link and in the receiver's memory.
+Without the byte limit, oversized chunks would queue up on a slow network and in the receiver's memory.
 """
 BYTES_PER_TICK = 4 * MIB
 """Rate limit for all followers together: 80 MiB/s at 50 ms per tick. Appends share the same disks and event loop."""
@@ -46,7 +46,7 @@ RECEIVE_TIMEOUT_TICKS = 2 * SEND_TIMEOUT_TICKS
 """The receiver discards an incomplete snapshot after this many ticks without a chunk.
 
 None of the three timeouts counts the ticks in which a slow transfer makes progress. A chunk may contain one large
-append, and on a narrow link a second copy would only delay the first.
+append, and on a slow network a second copy would only delay the first.
 """
 SWEEP_KEYS = 64
 """Number of keys that garbage collection examines in one step."""

@@ -33,7 +33,7 @@ def check_assignment(state: GroupState, shard: int, shard_count: int) -> bool:
 
 
 def _describe(shard: int, shard_count: int) -> str:
-    return f"shard {shard} of {shard_count}" if shard_count > 1 else "a cluster with one shard"
+    return f"shard {shard} of {shard_count}" if shard_count > 1 else "a deployment with one shard"
 
 
 async def assign_slots(group: GroupHandle, shard: int, slots: SlotMap) -> None:

@@ -58,7 +58,7 @@ class CallTable:
 
 
 class RoutedShardCalls(CallTable):
-    """The ``ShardCalls`` of a node of a sharded cluster, and the ``CallHandlers`` for the links that it accepts."""
+    """The ``ShardCalls`` of a node of a sharded deployment, and the ``CallHandlers`` for the links that it accepts."""
 
     def __init__(self, shard: int, slots: SlotMap, client_of: Callable[[int], ShardClient]) -> None:
         """Create the calls of a node of ``shard``. ``client_of`` is only asked for the other shards."""

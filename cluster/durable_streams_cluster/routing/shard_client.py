@@ -78,7 +78,7 @@ class ShardClient:
             dial: The carrier.
             limits: The limits on the writes in flight to this shard, and their timeouts.
             metrics: The metrics of this process.
-            is_only_shard: Whether the cluster has no other shard. Error messages then do not mention shards.
+            is_only_shard: Whether the deployment has no other shard. Error messages then do not mention shards.
             cache_bytes: The budget of the tail caches. The default is the budget of the whole process.
             traceparent: Returns the W3C ``traceparent`` of the current span, if tracing is enabled.
             on_status_change: Called when ``is_connected``, the leader or the term may have changed.

@@ -9,7 +9,7 @@
 - ``reconciliation``: the repair of pins after the unsafe recovery of a shard.
 - ``quotas``: the lookup and early check of per-owner limits, which the state machine enforces.
 - ``remote_usage``: the exchange of per-owner usage with the other shards.
-- ``held_writes``: writes that wait for a quota check or for validation, in arrival order.
+- ``deferred_writes``: writes that wait for a quota check or for validation, in arrival order.
 - ``watches``: the delivery of applied appends to live readers.
 - ``page_cache``: a cache of pages. A page holds the records that one read returns.
 - ``seeker``: the search for the start of a read by message count or by time.

@@ -59,7 +59,7 @@ class QueuedWrite(NamedTuple):
 
 @dataclass
 class _OwnerForks:
-    """The pending forks of one owner, which take at most one slot of each kind so that they cannot starve others."""
+    """The pending forks of one owner, which take at most one permit of each kind so that they cannot starve others."""
 
     counts: Counter[int] = field(default_factory=Counter)
     """The number of forks that wait for each shard."""
@@ -84,8 +84,8 @@ class ForkResolver:
         self._coordinator = coordinator
         self._inherited = inherited
         self._timeout_s = timeout_s
-        self._probe_slots = asyncio.Semaphore(MAX_SEARCHES)
-        self._search_slots = asyncio.Semaphore(MAX_SEARCHES)
+        self._probe_permits = asyncio.Semaphore(MAX_SEARCHES)
+        self._search_permits = asyncio.Semaphore(MAX_SEARCHES)
         self._scans = forks.ScanCache()
         self._owners: dict[str | None, _OwnerForks] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -227,12 +227,12 @@ class ForkResolver:
         if remote is not None:
             self._check_timeout(queued_at_s)
             return replace(command, resolved_fork=remote)
-        async with pending.probe_lock, self._probe_slots:
+        async with pending.probe_lock, self._probe_permits:
             self._check_timeout(queued_at_s)
             # Discard an unfinished probe, so that a waiting fork holds no append in memory.
             resolved = await _run_slice(self._search(command))
         if resolved is None:
-            async with pending.search_lock, self._search_slots:
+            async with pending.search_lock, self._search_permits:
                 self._check_timeout(queued_at_s)
                 search = self._search(command)
                 while resolved is None:

@@ -189,7 +189,7 @@ class InheritedReader:
     async def _send(self, query: Query) -> Answer:
         shard = self._shards.slots.shard_of_slot(query.segment.ref.slot)
         try:
-            async with asyncio.timeout(QUERY_TIMEOUT_S), self._queues[shard].slot(query.work_bytes):
+            async with asyncio.timeout(QUERY_TIMEOUT_S), self._queues[shard].permit(query.work_bytes):
                 return await self._shards.call(shard, QUERY_SEGMENT, query, timeout_s=QUERY_TIMEOUT_S)
         except (ClusterError, TimeoutError) as error:  # A query stores nothing, so its outcome is never unknown.
             cause = str(error) or f"no answer within {QUERY_TIMEOUT_S:g} s"

@@ -43,11 +43,11 @@ from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.backup_holds import BackupHolds
+from durable_streams_cluster.service.deferred_writes import DeferredWrites
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.fork_intents import IntentCoordinator
 from durable_streams_cluster.service.fork_protocol import ForkSteps
 from durable_streams_cluster.service.forks import ForkResolver
-from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.service.inherited import InheritedReader, InheritedRecords, SegmentLost
 from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
@@ -132,8 +132,8 @@ class LocalStreamService:
         self.leases = LeaseManager(group)
         self.expiry = ExpiryManager(group, policies, self.leases)
         self._validators = validators
-        self._validating = HeldWrites(group)
-        self._validation_slots = WorkQueue()
+        self._validating = DeferredWrites(group)
+        self._validation_permits = WorkQueue()
         self.fork_steps = ForkSteps()
         self._outbox = UnpinOutbox(group, shards, self.fork_steps)
         coordinator = IntentCoordinator(group, shards, self._outbox, self.fork_steps)
@@ -156,7 +156,7 @@ class LocalStreamService:
         self._pages = PageCache(PAGE_CACHE_BYTES)
         self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
-        self._build_slots = WorkQueue(MAX_PAGE_BUILDS)
+        self._build_permits = WorkQueue(MAX_PAGE_BUILDS)
         # A write passes three stages in order: prefix policies, owner quotas and fork resolution. Each stage passes it
         # on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
@@ -196,21 +196,21 @@ class LocalStreamService:
         steps = self._check_policy(command)
         for _ in steps:  # The check of a small write finishes without yielding.
             wait = partial(self._finish_validation, steps, size)
-            return self._validating.hold(command, size, wait, self._submit_validated)
+            return self._validating.defer(command, size, wait, self._submit_validated)
         if command.path in self._validating.last_by_path:
-            return self._validating.hold(command, size, None, self._submit_validated)
+            return self._validating.defer(command, size, None, self._submit_validated)
         return self._submit_validated(command, size)
 
     async def _finish_validation(self, steps: Iterator[None], size: int) -> None:
-        async with self._validation_slots.slot(size):
+        async with self._validation_permits.permit(size):
             for _ in steps:
                 await asyncio.sleep(0)
 
     def _apply_quota(self, command: WriteCommand, size: int) -> WriteFuture:
         authenticator = self._authenticator
         try:
-            # Writes may still be held after a reload of the auth file has removed the last quota.
-            if authenticator is None or not (authenticator.has_owner_quotas or self._quota_gate.held.last_by_path):
+            # Writes may still be deferred after a reload of the auth file has removed the last quota.
+            if authenticator is None or not (authenticator.has_owner_quotas or self._quota_gate.deferred.last_by_path):
                 return self._propose(command, size)
             return self._quota_gate.submit(attach_quota(command, self._view, authenticator, self.remote_usage), size)
         except StorageError as error:
@@ -488,7 +488,7 @@ class LocalStreamService:
 
     async def _finish_page_build(self, key: PageKey, slices: Generator[None, None, Page], size: int) -> Page:
         try:
-            async with self._build_slots.slot(size):
+            async with self._build_permits.permit(size):
                 while True:
                     await asyncio.sleep(0)
                     next(slices)

@@ -16,8 +16,8 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.deferred_writes import DeferredWrites
 from durable_streams_cluster.service.expiry import ExpiryManager
-from durable_streams_cluster.service.held_writes import HeldWrites
 from durable_streams_cluster.service.remote_usage import RemoteUsage
 from durable_streams_cluster.streams import producers, state_machine, usage
 from durable_streams_cluster.streams.commands import (
@@ -79,7 +79,7 @@ class QuotaGate:
         self._propose = propose
         self._deletes_in_flight: Counter[str | None] = Counter()
         """This node's deletes, by the owner of the stream. They may free up quota for a write that follows them."""
-        self.held = HeldWrites(group)
+        self.deferred = DeferredWrites(group)
 
     def submit(self, command: WriteCommand, size: int) -> WriteFuture:
         """Propose or hold a write whose quota is attached.
@@ -90,11 +90,11 @@ class QuotaGate:
         """
         owner = self._find_owner(command)
         if self._find_violation(command, owner) is not None:
-            future = self.held.hold(
+            future = self.deferred.defer(
                 command, size, partial(self._expiry.lookup, command.path), self._recheck_and_propose
             )
-        elif command.path in self.held.last_by_path:
-            future = self.held.hold(command, size, None, self._propose)
+        elif command.path in self.deferred.last_by_path:
+            future = self.deferred.defer(command, size, None, self._propose)
         else:
             future = self._propose(command, size)
         if COMMAND_PROPERTIES[type(command)].removes_data:

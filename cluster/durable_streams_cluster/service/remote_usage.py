@@ -1,4 +1,4 @@
-"""Exchange of per-owner storage usage between shards, so that quotas apply to the whole cluster.
+"""Exchange of per-owner storage usage between shards, so that quotas apply to the whole deployment.
 
 While the auth file sets a quota, every node subscribes to each other shard. The shard first reports all owners, and
 then, once per second, those whose usage has changed. The reports are kept in memory only. While a shard is unreachable,

@@ -57,7 +57,7 @@ class Seeker:
         self._view = view
         self._inherited = inherited
         self._lookup_local = lookup_local
-        self._slots = WorkQueue()
+        self._permits = WorkQueue()
 
     async def find(
         self, path: str, lookup: LookupResult, at: Tail | Since, bounds: PageBounds
@@ -85,7 +85,7 @@ class Seeker:
     async def _search_inherited(
         self, local: _LocalResult, at: Tail | Since, bounds: PageBounds
     ) -> SeekResult | OffsetGone:
-        """Continue a search on other shards if necessary. It holds no slot, because they may be down."""
+        """Continue a search on other shards if necessary. It holds no permit, because they may be down."""
         ref, meta, found = local
         if isinstance(at, Tail) and at.before is not None:
             status = await self._inherited.classify_offset(ref, meta, at.before)
@@ -108,11 +108,11 @@ class Seeker:
         if not isinstance(lookup, tuple):
             return lookup
         try:
-            # Discard a search that needs more than one slice, so that it holds no record while it waits for a slot.
+            # Discard a search that needs more than one slice, so that it holds no record while it waits for a permit.
             next(self._search(*lookup, at, bounds))
         except StopIteration as stop:
             return cast("_LocalResult | OffsetGone", stop.value)
-        async with self._slots.slot(min(lookup[1].tail - lookup[1].head, _max_search_bytes(at, bounds))):
+        async with self._permits.permit(min(lookup[1].tail - lookup[1].head, _max_search_bytes(at, bounds))):
             for _ in range(MAX_ATTEMPTS):
                 await asyncio.sleep(0)
                 lookup = self._lookup_local(path)

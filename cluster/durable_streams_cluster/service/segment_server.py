@@ -125,7 +125,7 @@ class SegmentServer:
         try:
             if self._find_segment(query) is None:
                 await self._read_barrier()
-            async with self._queue.slot(query.work_bytes):
+            async with self._queue.permit(query.work_bytes):
                 steps = None
                 # Check before every slice: if the fork is deleted, its pin no longer protects the records.
                 while (meta := self._find_segment(query)) is not None:

@@ -143,13 +143,13 @@ class DataDir:
             )
 
 
-def shard_directory(root: Path, shard: int, shards: int) -> Path:
+def shard_data_dir(root: Path, shard: int, shards: int) -> Path:
     """Return the data directory of one shard of a host. Its name records the shard count."""
     return root / f"shard-{shard}-of-{shards}"
 
 
-def is_shard_directory(path: Path) -> bool:
-    """Return whether ``path`` has a name that :func:`shard_directory` returns."""
+def is_shard_data_dir(path: Path) -> bool:
+    """Return whether ``path`` has a name that :func:`shard_data_dir` returns."""
     return _SHARD_DIR.fullmatch(path.name) is not None
 
 

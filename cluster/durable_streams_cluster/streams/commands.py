@@ -259,7 +259,7 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
 
 
 class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
-    """Make an empty group one shard of a cluster. Repeating the same assignment has no effect."""
+    """Make an empty group one shard of a deployment. Repeating the same assignment has no effect."""
 
     shard: int
     shard_count: int

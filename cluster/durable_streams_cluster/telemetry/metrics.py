@@ -200,7 +200,7 @@ class Metrics:
         self.gc_pause_seconds = Histogram(LAG_BUCKETS_S)
         self._collectors: list[Collector] = []
         self.shard: int | None = None
-        """The value of the label ``shard`` on every series. Only a node of a cluster with several shards sets it."""
+        """The value of the label ``shard`` on every series. Only a node of a deployment with several shards sets it."""
 
     @property
     def append_seconds(self) -> Histogram:

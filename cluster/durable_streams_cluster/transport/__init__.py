@@ -7,7 +7,7 @@ Modules:
     connection: Framing, liveness detection and dialing.
     handshake: Identity checks when a connection opens.
     send_queue: The bounded send queue of each connection.
-    transfers: Tracking of slow transfers on narrow links.
+    transfers: Tracking of slow transfers on slow networks.
     codec: Encoding of replica messages.
     rpc_client, rpc_codec: One-shot RPCs for bootstrap, membership changes and status.
     broadcast: Best-effort messages that bypass the Raft log.

@@ -151,7 +151,7 @@ class Connection(asyncio.Protocol):
     def on_writable(self) -> None:
         """Handle the end of backpressure: the send buffer has drained."""
 
-    def is_link_busy(self) -> bool:
+    def is_network_busy(self) -> bool:
         """Return whether a slow transfer to or from the same peer is making progress, on any lane."""
         return False
 
@@ -251,8 +251,8 @@ class Connection(asyncio.Protocol):
             self._last_ping_s = now
             self.write([_PING])
             self._schedule_keepalive(limits.keepalive_timeout_s)
-        elif self.is_link_busy():
-            # The lanes share the queue at the link's bottleneck, so the ping may be waiting for another lane's data.
+        elif self.is_network_busy():
+            # The lanes share the queue at the network's bottleneck, so the ping may be waiting for another lane's data.
             self._schedule_keepalive(limits.progress_interval_s)
         else:
             self.close(f"keepalive timeout: nothing received for {now - self._last_received_s:.1f} s")

@@ -338,7 +338,7 @@ class _LaneConnection(OutboundConnection):
         else:
             super().on_frame(kind, body)
 
-    def is_link_busy(self) -> bool:
+    def is_network_busy(self) -> bool:
         """Return whether a slow transfer to or from the peer is making progress."""
         return self._peer in self._transfers.active_peers()
 

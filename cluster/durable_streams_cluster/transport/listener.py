@@ -171,7 +171,7 @@ class PeerListener:
                 sock,
                 protocol_factory,
                 tls=certificates,
-                free_slots=self._free_slots,
+                free_capacity=self._free_capacity,
                 unauthenticated=self._unauthenticated,
             )
             for sock in sockets
@@ -188,7 +188,7 @@ class PeerListener:
         for connection in [*self._connections, *self._links]:
             connection.close("this node is stopping")
 
-    def _free_slots(self) -> int:
+    def _free_capacity(self) -> int:
         return PEER_CONNECTIONS - len(self._connections)
 
     def revalidate_peers(self) -> None:
@@ -364,7 +364,7 @@ class _InboundConnection(Connection):
             self._listener.transfers.record_progress(self.key[0])
         self.write([encode_frame(PROGRESS if is_slow else PONG)])
 
-    def is_link_busy(self) -> bool:
+    def is_network_busy(self) -> bool:
         """Return whether a slow transfer to or from the peer is making progress."""
         return self.key[0] in self._listener.transfers.active_peers()
 

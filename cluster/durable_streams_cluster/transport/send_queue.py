@@ -10,7 +10,7 @@ class Lane(StrEnum):
     """One of the connections to a peer. A payload waits only for earlier payloads on the same lane."""
 
     HEARTBEAT = "heartbeat"
-    """Heartbeats and votes. On a narrow link, one entry can take longer to send than an election timeout."""
+    """Heartbeats and votes. On a slow network, one entry can take longer to send than an election timeout."""
     RAFT = "raft"
     """All messages that belong on neither of the other lanes."""
     BULK = "bulk"

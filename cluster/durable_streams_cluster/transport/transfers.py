@@ -1,4 +1,4 @@
-"""Tracking of slow transfers, so that timeouts can tell a slow link from a failed one.
+"""Tracking of slow transfers, so that timeouts can tell a slow network from a failed one.
 
 A transfer is *slow* once a connection has ended every read inside a frame for ``PeerLimits.progress_interval_s``. The
 receiver then sends a ``PROGRESS`` frame per interval for as long as bytes arrive, and both ends record it here. The

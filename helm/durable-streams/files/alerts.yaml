@@ -1,5 +1,5 @@
 # Prometheus alerting rules. `namespace` and `job` identify a release; `pod` or `instance` identifies a process.
-# `shard` identifies a Raft group. Only the nodes of a cluster with several shards export that label.
+# `shard` identifies a Raft group. Only the nodes of a deployment with several shards export that label.
 groups:
   - name: durable-streams
     rules:

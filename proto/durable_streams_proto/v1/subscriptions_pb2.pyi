@@ -354,7 +354,7 @@ class PendingStream(_message.Message):
 Global___PendingStream: _TypeAlias = PendingStream  # noqa: Y015
 
 @_typing.final
-class LeaseRef(_message.Message):
+class SubscriptionLeaseRef(_message.Message):
     """Identifies a lease and proves that the caller holds it. The values come from a ClaimResponse or a webhook request."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -382,7 +382,7 @@ class LeaseRef(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LeaseRef: _TypeAlias = LeaseRef  # noqa: Y015
+Global___SubscriptionLeaseRef: _TypeAlias = SubscriptionLeaseRef  # noqa: Y015
 
 @_typing.final
 class CreateSubscriptionRequest(_message.Message):
@@ -724,7 +724,7 @@ class AckRequest(_message.Message):
     until the next wake begins. After that it is FENCED, although the offsets were acknowledged.
     """
     @_builtins.property
-    def lease(self) -> Global___LeaseRef: ...
+    def lease(self) -> Global___SubscriptionLeaseRef: ...
     @_builtins.property
     def acks(self) -> _containers.RepeatedCompositeFieldContainer[Global___StreamAck]:
         """Up to 1,000. A request without any is a heartbeat."""
@@ -732,7 +732,7 @@ class AckRequest(_message.Message):
     def __init__(
         self,
         *,
-        lease: Global___LeaseRef | None = ...,
+        lease: Global___SubscriptionLeaseRef | None = ...,
         acks: _abc.Iterable[Global___StreamAck] | None = ...,
         done: _builtins.bool = ...,
         idempotency_key: _builtins.str = ...,
@@ -774,11 +774,11 @@ class ReleaseRequest(_message.Message):
     idempotency_key: _builtins.str
     """As in AckRequest."""
     @_builtins.property
-    def lease(self) -> Global___LeaseRef: ...
+    def lease(self) -> Global___SubscriptionLeaseRef: ...
     def __init__(
         self,
         *,
-        lease: Global___LeaseRef | None = ...,
+        lease: Global___SubscriptionLeaseRef | None = ...,
         idempotency_key: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease"]  # noqa: Y015

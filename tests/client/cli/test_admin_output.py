@@ -37,7 +37,7 @@ def test_status_of_several_shards() -> None:
     degraded.shard, degraded.members[0].report.streams = 0, 12
     response = StatusResponse(cluster="c-1", shards=[degraded, down])
     summary, shards, members, notes = admin_output.status_text(response).split("\n\n")
-    assert summary == "cluster c-1; 1 of 2 shards available"
+    assert summary == "deployment c-1; 1 of 2 shards available"
     assert shards.splitlines() == [
         "SHARD  STATE        LEADER  TERM  REACHABLE  STREAMS  CLUSTER",
         "0      degraded     n1      7     2 of 3     12       c-1",

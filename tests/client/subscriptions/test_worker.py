@@ -6,8 +6,8 @@ import pytest
 
 from durable_streams_client.errors import RetentionGoneError, UnavailableError
 from durable_streams_client.subscriptions.claim import Claim
-from durable_streams_client.subscriptions.worker import ActiveLease
-from durable_streams_client.types import LeaseGrant, LeaseRef, Page, PendingStream
+from durable_streams_client.subscriptions.worker import SubscriptionLeaseKeeper
+from durable_streams_client.types import Page, PendingStream, SubscriptionLeaseGrant, SubscriptionLeaseRef
 from tests.client.fake_transport import make_client
 
 pytestmark = pytest.mark.loop("virtual")
@@ -24,8 +24,10 @@ class TrimmedStream:
 
 async def test_logs_data_trimmed_after_claim(caplog: pytest.LogCaptureFixture) -> None:
     session = make_client(TrimmedStream()).session
-    grant = LeaseGrant(LeaseRef("sub", "wake", 1, "token"), (PendingStream("s", False, "1", "9"),), 30.0)
-    lease = ActiveLease(session, Claim(session, grant), {}, 0)
+    grant = SubscriptionLeaseGrant(
+        SubscriptionLeaseRef("sub", "wake", 1, "token"), (PendingStream("s", False, "1", "9"),), 30.0
+    )
+    lease = SubscriptionLeaseKeeper(session, Claim(session, grant), {}, 0)
     page = await lease.read("s")
     lease.stop_heartbeats()
     assert page is not None
@@ -47,8 +49,8 @@ class PartialOutage:
 async def test_leaves_streams_of_unavailable_shard_to_later_claim() -> None:
     session = make_client(PartialOutage()).session
     streams = tuple(PendingStream(path, False, "1", "9") for path in ("down/1", "up", "down/2"))
-    grant = LeaseGrant(LeaseRef("sub", "wake", 1, "token"), streams, 300.0)
-    lease = ActiveLease(session, Claim(session, grant), {}, 0)
+    grant = SubscriptionLeaseGrant(SubscriptionLeaseRef("sub", "wake", 1, "token"), streams, 300.0)
+    lease = SubscriptionLeaseKeeper(session, Claim(session, grant), {}, 0)
     assert await lease.read("down/1") is None
     lease.stop_heartbeats()
     assert list(lease.remaining) == ["up"]

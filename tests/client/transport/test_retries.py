@@ -13,14 +13,14 @@ from durable_streams_client import Client
 from durable_streams_client import errors as e
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.transport.http.transport import PROBE_SEQ, HttpTransport
-from durable_streams_client.types import CallOptions, LeaseRef, SubscriptionSpec
+from durable_streams_client.types import CallOptions, SubscriptionLeaseRef, SubscriptionSpec
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1 import subscriptions_pb2
 from tests.client.fake_transport import make_client
 from tests.support.virtual_time_node import simulate
 
 Call = Callable[[Client], Awaitable[object]]
-LEASE = LeaseRef("sub", "wake", 1, "token")
+LEASE = SubscriptionLeaseRef("sub", "wake", 1, "token")
 OPTIONS = CallOptions(30, idempotency_key="key")
 SPEC = SubscriptionSpec("pull-wake", "a/*", wake_stream="wakes")
 

@@ -6,7 +6,7 @@ import pytest
 
 from durable_streams_client import Producer
 from durable_streams_client.errors import ClientClosedError
-from durable_streams_client.transport.send_window import MAX_HOLD_S, WINDOW_BATCHES
+from durable_streams_client.transport.send_window import PERMIT_TIMEOUT_S, WINDOW_BATCHES
 from tests.client.fake_transport import FakeTransport, make_client, settle
 from tests.support.virtual_time_node import simulate
 
@@ -54,12 +54,12 @@ async def test_full_window_does_not_delay_other_shards(monkeypatch: pytest.Monke
     assert "elsewhere" in {request.path for request, _ in fake.appends}
 
 
-async def test_stalled_batches_lose_their_slots() -> None:
+async def test_stalled_batches_lose_their_permits() -> None:
     fake = FakeTransport()
     await fill_window(fake, waiting=WINDOW_BATCHES + 1)
-    await asyncio.sleep(1.5 * MAX_HOLD_S)
+    await asyncio.sleep(1.5 * PERMIT_TIMEOUT_S)
     assert len(fake.appends) == 2 * WINDOW_BATCHES
-    await asyncio.sleep(MAX_HOLD_S)
+    await asyncio.sleep(PERMIT_TIMEOUT_S)
     assert len(fake.appends) == 2 * WINDOW_BATCHES + 1
 
 

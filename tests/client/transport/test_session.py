@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 import pytest
 
 from durable_streams_client import Claim, Client
-from durable_streams_client.types import LeaseGrant, LeaseRef, ReadBounds
+from durable_streams_client.types import ReadBounds, SubscriptionLeaseGrant, SubscriptionLeaseRef
 from tests.client.fake_transport import make_client
 
 Call = Callable[[Client, float | None], Awaitable[object]]
@@ -28,7 +28,7 @@ class Interceptor:
 
 
 def claim(client: Client) -> Claim:
-    return Claim(client.session, LeaseGrant(LeaseRef("s", "wake", 1, "token"), (), 30))
+    return Claim(client.session, SubscriptionLeaseGrant(SubscriptionLeaseRef("s", "wake", 1, "token"), (), 30))
 
 
 CALLS: dict[str, Call] = {

@@ -12,14 +12,14 @@ pytestmark = pytest.mark.loop("virtual")
 
 
 class Jobs:
-    """Jobs that each hold a slot for one second."""
+    """Jobs that each hold a permit for one second."""
 
     def __init__(self) -> None:
         self.queue = WorkQueue()
         self.started = list[int]()
 
     async def run(self, size: int) -> None:
-        async with self.queue.slot(size):
+        async with self.queue.permit(size):
             self.started.append(size)
             await asyncio.sleep(1)
 
@@ -44,9 +44,9 @@ async def test_small_jobs_overtake_backlog_without_starving_it() -> None:
     assert jobs.started[:20].count(500) == 2
 
 
-async def test_cancelled_waiters_do_not_leak_slots() -> None:
+async def test_cancelled_waiters_do_not_leak_permits() -> None:
     jobs = Jobs()
-    async with jobs.queue.slot(1):
+    async with jobs.queue.permit(1):
         waiting, granted, last = (asyncio.ensure_future(jobs.run(size)) for size in (1, 2, 3))
         await settle()
         waiting.cancel()

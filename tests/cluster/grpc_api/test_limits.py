@@ -140,7 +140,7 @@ async def test_unread_anonymous_responses_have_their_own_limit() -> None:
 
 
 async def test_flow_control_window_is_fixed_and_needs_no_pings() -> None:
-    """Regression: on a narrow link, the ping that sizes the window timed out and closed a healthy connection."""
+    """Regression: on a slow network, the ping that sizes the window timed out and closed a healthy connection."""
     async with (
         grpc_node(grpc_limits=GrpcLimits(keepalive_s=3600)) as node,
         raw_grpc_connection(node.target) as client,

@@ -116,7 +116,7 @@ async def test_fork_excludes_later_appends_to_its_source() -> None:
 
 
 async def test_reading_pauses_while_too_many_bytes_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(write, "MAX_HELD_BYTES", 100)
+    monkeypatch.setattr(write, "MAX_DEFERRED_BYTES", 100)
     async with open_call("write") as call:
         call.deployment.cut(1)
         await call.write(fork_request(1, call.fork, call.remote, 101 * b"x"), append_request(2, b"b", call.healthy))

@@ -58,7 +58,7 @@ async def accepting(
         protocol,
         retry_s,
         tls=None,
-        free_slots=lambda: 1,
+        free_capacity=lambda: 1,
         unauthenticated=new_pool(),
     )
     acceptor.start()
@@ -157,7 +157,7 @@ async def test_trims_heap_after_handshake_burst(
 
     listener, tls = FlakyListener(), CountingProvider()
     acceptor = Acceptor(
-        "http", cast("socket.socket", listener), Hello, tls=tls, free_slots=lambda: 9, unauthenticated=new_pool()
+        "http", cast("socket.socket", listener), Hello, tls=tls, free_capacity=lambda: 9, unauthenticated=new_pool()
     )
     acceptor.start()
     idle_clients = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(count)]
@@ -180,7 +180,7 @@ async def test_stalled_handshake_gives_its_slot_to_a_new_connection() -> None:
         cast("socket.socket", listener),
         Hello,
         tls=Provider(),
-        free_slots=lambda: 1,
+        free_capacity=lambda: 1,
         unauthenticated=new_pool(),
     )
     acceptor.start()

@@ -132,8 +132,8 @@ class Node:
             effects = self.step()
             if self.unsynced:
                 self.sync()
-            elif effects.hold_ms and self.replica.has_unsent_writes:
-                self.monotonic_ms += effects.hold_ms
+            elif effects.batch_delay_ms and self.replica.has_unsent_writes:
+                self.monotonic_ms += effects.batch_delay_ms
             elif not effects.has_more:
                 return
 

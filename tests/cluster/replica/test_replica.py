@@ -11,7 +11,7 @@ from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
 from durable_streams_cluster.raft import FEATURE_LEVEL, BecameLeader
 from durable_streams_cluster.replica import apply, log_compaction
 from durable_streams_cluster.replica.effects import Abandoned
-from durable_streams_cluster.replica.proposer import HOLD_MS
+from durable_streams_cluster.replica.proposer import MAX_BATCH_DELAY_MS
 from durable_streams_cluster.storage import keys, kv
 from durable_streams_cluster.storage.kv import ColumnFamily, Put, WriteBatch
 from durable_streams_cluster.streams.commands import Command, Delete, Expire
@@ -100,7 +100,7 @@ def test_later_sync_covers_earlier_pipelined_steps() -> None:
     ready_seqs = []
     for number in range(3):
         node.propose(append("s", b"%d" % number), number)
-        node.monotonic_ms += HOLD_MS
+        node.monotonic_ms += MAX_BATCH_DELAY_MS
         ready_seqs.append(node.step().ready_seq)
     assert ready_seqs == sorted(set(ready_seqs))
     assert not [token for token in node.outcomes if isinstance(token, int)]
@@ -119,11 +119,11 @@ def test_writes_during_replication_share_next_entry() -> None:
     node.commit(create("s"))
     before = len(node.entries())
     node.propose(append("s", b"1"), 1)
-    assert not node.step().hold_ms
+    assert not node.step().batch_delay_ms
     for number in (2, 3):
         node.propose(append("s", b"%d" % number), number)
         node.monotonic_ms += 1
-        assert node.step().hold_ms == HOLD_MS - node.monotonic_ms
+        assert node.step().batch_delay_ms == MAX_BATCH_DELAY_MS - node.monotonic_ms
     assert len(node.entries()) == before + 1
     node.sync()
     node.settle()
@@ -141,10 +141,10 @@ def test_writes_are_held_past_limit_only_during_sync() -> None:
     for number in range(2):
         node.propose(append("s", b"%d" % number), number)
         node.step()
-    node.monotonic_ms += HOLD_MS
+    node.monotonic_ms += MAX_BATCH_DELAY_MS
     busy = step(node.replica, node.now, syncing=True)
     assert not busy.batch
-    assert not busy.hold_ms, "the end of the sync triggers the next step"
+    assert not busy.batch_delay_ms, "the end of the sync triggers the next step"
     node.execute(busy)
     node.step()
     assert len(node.entries()) == before + 2
@@ -296,7 +296,7 @@ def test_compaction_retains_unapplied_entries(monkeypatch: pytest.MonkeyPatch) -
     node.commit(create("s"))
     for number in range(50):
         node.propose(append("s", b"%03d" % number + b"." * 97), number)
-        node.monotonic_ms += HOLD_MS
+        node.monotonic_ms += MAX_BATCH_DELAY_MS
         node.step()  # No fsync completes, so nothing commits.
     restarted = Node(node.batches).boot()
     assert len(restarted.content("s") or b"") == 5_000
@@ -307,7 +307,7 @@ def test_compaction_retains_unapplied_entries_of_previous_run(monkeypatch: pytes
     node.commit(create("s"))
     for number in range(5):
         node.propose(append("s", b"%d" % number), number)
-        node.monotonic_ms += HOLD_MS
+        node.monotonic_ms += MAX_BATCH_DELAY_MS
         node.step()
     retain_log(monkeypatch, 100)
     restarted = Node(node.batches)

@@ -110,7 +110,7 @@ def test_snapshot_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_only_one_oversized_chunk_is_in_flight() -> None:
-    """Regression test: four large chunks overflowed a slow link's queue, so every attempt failed after the third."""
+    """Regression test: four large chunks overflowed a slow network's queue, so every attempt failed after the third."""
     cluster = make_lagging_cluster()
     for _ in range(6):
         cluster.commit(append("kept", bytes(2 * MIB)))
@@ -134,7 +134,7 @@ def test_only_one_oversized_chunk_is_in_flight() -> None:
 
 
 def test_does_not_resend_chunk_that_is_in_transit() -> None:
-    """Regression test: on a slow link, the duplicate filled the queue, and the transfer restarted indefinitely."""
+    """Regression test: on a slow network, the duplicate filled the queue, and the transfer restarted indefinitely."""
     cluster = make_lagging_cluster()
     for _ in range(3):
         cluster.commit(append("kept", bytes(16 * MIB)))

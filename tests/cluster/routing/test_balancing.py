@@ -9,7 +9,7 @@ from durable_streams_cluster.routing.balancing import (
     NEW_SHARD_MS,
     NEW_SHARD_STABLE_MS,
     STABLE_MS,
-    TRANSFER_HOLD_MS,
+    TRANSFER_COOLDOWN_MS,
     LeaderReport,
     Move,
     TransfereeTracker,
@@ -65,8 +65,8 @@ def test_voter_qualifies_after_staying_in_sync(start_ms: int, stable_ms: int) ->
 def test_transferred_leadership_is_held_even_while_a_voter_is_down() -> None:
     tracker = TransfereeTracker(START_MS, was_transferred=True)
     tracker.observe(START_MS, in_sync=["b"], impaired=["c"])
-    assert tracker.transferees(START_MS + TRANSFER_HOLD_MS - 1) == []
-    assert tracker.transferees(START_MS + TRANSFER_HOLD_MS) == ["b"]
+    assert tracker.transferees(START_MS + TRANSFER_COOLDOWN_MS - 1) == []
+    assert tracker.transferees(START_MS + TRANSFER_COOLDOWN_MS) == ["b"]
 
 
 def test_restarted_voter_ends_the_hold() -> None:

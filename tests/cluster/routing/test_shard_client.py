@@ -337,7 +337,7 @@ async def test_live_reader_renews_the_ttl_on_every_member() -> None:
 # --- Flow control.
 
 
-async def test_large_append_on_a_narrow_link_delays_only_its_own_stream() -> None:
+async def test_large_append_on_a_slow_network_delays_only_its_own_stream() -> None:
     async with running_link() as link:
         await link.client.submit(create("t"))
         link.channels["a"].bytes_per_s = 256 * KIB
@@ -351,7 +351,7 @@ async def test_large_append_on_a_narrow_link_delays_only_its_own_stream() -> Non
         assert [outcome.next_offset.position for outcome in outcomes] == [16 * MIB, 16 * MIB + 5]
 
 
-async def test_large_pages_on_a_narrow_link_are_bounded_and_delay_nothing_small() -> None:
+async def test_large_pages_on_a_slow_network_are_bounded_and_delay_nothing_small() -> None:
     async with running_link() as link:
         paths, received = [f"large{number}" for number in range(10)], bytearray()
         for path in paths:

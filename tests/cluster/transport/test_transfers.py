@@ -59,7 +59,7 @@ async def test_silent_lane_stays_open_only_while_another_makes_progress() -> Non
     transfers = TransferTracker(limits.keepalive_s)
 
     class IdleLane(Connection):
-        def is_link_busy(self) -> bool:
+        def is_network_busy(self) -> bool:
             return N2 in transfers.active_peers()
 
     connection = IdleLane(limits)

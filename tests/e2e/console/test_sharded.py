@@ -1,4 +1,4 @@
-"""The console on a cluster with two shards and authentication."""
+"""The console on a deployment with two shards and authentication."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Tests of clusters with several shards, on real processes."""
+"""Tests of deployments with several shards, on real processes."""

@@ -1,4 +1,4 @@
-"""The ``admin`` commands, the admin API and the metrics of a sharded cluster."""
+"""The ``admin`` commands, the admin API and the metrics of a sharded deployment."""
 
 import contextlib
 import io

@@ -1,4 +1,4 @@
-"""A standalone gateway in front of the processes of a sharded cluster."""
+"""A standalone gateway in front of the processes of a sharded deployment."""
 
 import asyncio
 from collections.abc import Iterator

@@ -114,8 +114,8 @@ def test_refuses_settings_that_contradict_the_data_or_the_deployment(tmp_path: P
         assert_refused(Server(tmp_path / "late"), "serves that shard", **second.settings)
         assert_refused(Server(tmp_path / "late"), "serves that shard", **first.settings, directory=directory)
         assert_refused(Server(tmp_path / "late"), "has 2 shards, not 3", shards="3", shard="2", directory=directory)
-    assert_refused(second, "configured as a cluster with one shard")
+    assert_refused(second, "configured as a deployment with one shard")
     assert_refused(second, "configured as shard 0 of 2", shards="2", shard="0")
     with running(unsharded):
         assert httpx.put(unsharded.stream("s"), timeout=30).status_code == 201
-    assert_refused(unsharded, "created as a cluster with one shard", shards="2", shard="0")
+    assert_refused(unsharded, "created as a deployment with one shard", shards="2", shard="0")

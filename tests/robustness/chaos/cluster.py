@@ -18,7 +18,8 @@ CONNECT_TIMEOUT_S = 1.0
 class Node(Server):
     """A node process.
 
-    In a sharded cluster, ``name`` has the form ``n1/s0``: the member ``n1`` of shard 0, which runs on machine ``n1``.
+    In a sharded deployment, ``name`` has the form ``n1/s0``: the member ``n1`` of shard 0, which runs on machine
+    ``n1``.
     ``command_prefix`` is prepended to its command line, and ``extra_env`` is added to its environment.
     """
 

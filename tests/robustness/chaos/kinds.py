@@ -69,7 +69,7 @@ KINDS: Final[Mapping[str, FaultKind]] = {
     "cut-pair-long": FaultKind({partitions.cut_pair_long: 1}, 5.0, NetworkEnvironment, max_leader_changes=1),
     "loss": FaultKind({partitions.lose_packets: 1}, 10.0, NetworkEnvironment),
     "narrow": FaultKind(
-        {partitions.narrow_links: 1}, 10.0, NetworkEnvironment, max_leader_changes=0, bulk_bytes=1 << 20
+        {partitions.slow_networks: 1}, 10.0, NetworkEnvironment, max_leader_changes=0, bulk_bytes=1 << 20
     ),
     "slow-sync": FaultKind({host_faults.slow_sync_leader: 2, host_faults.slow_sync_follower: 1}, 10.0, DiskEnvironment),
     "failing-sync": FaultKind(
@@ -116,7 +116,7 @@ SHARDED_KINDS: Final[Mapping[str, FaultKind]] = {
         NetworkEnvironment,
     ),
 }
-"""The kinds for a cluster with several shards."""
+"""The kinds for a deployment with several shards."""
 ALL_KINDS: Final = (
     *("kill", "pause", "term", "partition", "cut-pair", "loss", "narrow", "slow-sync", "failing-sync", "power"),
     *("clock", "wipe", "flip", "snapshot-kill", "grow", "rolling", "upgrade"),

@@ -1,4 +1,4 @@
-"""Network faults between healthy nodes: partitions, packet loss and narrow links."""
+"""Network faults between healthy nodes: partitions, packet loss and slow networks."""
 
 from collections.abc import Callable
 
@@ -123,12 +123,12 @@ async def _cut_pair(ctx: FaultContext, stable_s: float) -> None:
     await ctx.wait_recovered(injection)
 
 
-async def narrow_links(ctx: FaultContext) -> None:
+async def slow_networks(ctx: FaultContext) -> None:
     """Throttle all links, and append more than they can carry within an election or keepalive timeout."""
     assert ctx.workload is not None
     mbit_per_s, size = ctx.rng.choice(NARROW_LINKS)
     node = ctx.rng.choice(ctx.cluster.nodes)
-    injection = ctx.monitor.begin_fault("narrow links", [member.name for member in ctx.cluster.nodes])
+    injection = ctx.monitor.begin_fault("slow networks", [member.name for member in ctx.cluster.nodes])
     injection.note = f"{size} bytes to {node.name} at {mbit_per_s} Mbit/s"
     with ctx.net.throttled(mbit_per_s):
         attempts = await ctx.workload.append_bulk(size, ctx.cluster.nodes.index(node))

@@ -1,4 +1,4 @@
-"""Faults in a sharded cluster. They hit one process, a machine, a shard, or the links between shards."""
+"""Faults in a sharded deployment. They hit one process, a machine, a shard, or the links between shards."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""The process of a node in a sharded cluster."""
+"""The process of a node in a sharded deployment."""
 
 import asyncio
 from dataclasses import replace

@@ -5,6 +5,6 @@
 - ``follower``: live reads on one ``Follow`` RPC per shard and node.
 - ``subscriptions``: the ``Subscriptions`` service.
 - ``routing``: the choice of a shard and a node.
-- ``discovery``: the watch on the cluster's nodes, shards and leaders.
+- ``discovery``: the watch on the deployment's nodes, shards and leaders.
 - ``codec``: protobuf conversion and error mapping.
 """

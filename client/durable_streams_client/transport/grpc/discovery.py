@@ -1,4 +1,4 @@
-"""Discovery of a cluster's nodes, shards and leaders.
+"""Discovery of a deployment's nodes, shards and leaders.
 
 Discovery watches every member of the seeds' shards, and of each other shard once the client uses it. A node that is cut
 off from its peers, or frozen, cannot tell that it was replaced. Such a node is *stale*: another member of its shard

@@ -7,7 +7,7 @@ import grpc
 
 from durable_streams_client import types
 from durable_streams_client._internal.retry import RequestKind
-from durable_streams_client.types import CallOptions, LeaseRef, SubscriptionInfo
+from durable_streams_client.types import CallOptions, SubscriptionInfo, SubscriptionLeaseRef
 from durable_streams_proto.v1 import subscriptions_pb2 as pb
 from durable_streams_proto.v1.subscriptions_pb2_grpc import SubscriptionsStub
 
@@ -78,12 +78,12 @@ class GrpcSubscriptions:
         request = pb.UnlinkStreamsRequest(subscription_id=name, paths=paths)
         await self._call("UnlinkStreams", request, options)
 
-    async def claim(self, name: str, worker: str, options: CallOptions) -> types.LeaseGrant:
+    async def claim(self, name: str, worker: str, options: CallOptions) -> types.SubscriptionLeaseGrant:
         """Call ``Claim``."""
         request = pb.ClaimRequest(subscription_id=name, worker=worker, idempotency_key=options.idempotency_key)
         response: pb.ClaimResponse = await self._call("Claim", request, options)
-        return types.LeaseGrant(
-            LeaseRef(name, response.wake_id, response.generation, response.token),
+        return types.SubscriptionLeaseGrant(
+            SubscriptionLeaseRef(name, response.wake_id, response.generation, response.token),
             tuple(
                 types.PendingStream(stream.path, stream.explicit, stream.acked_offset, stream.tail_offset)
                 for stream in response.streams
@@ -91,7 +91,9 @@ class GrpcSubscriptions:
             response.lease_ttl_ms / 1000,
         )
 
-    async def ack(self, lease: LeaseRef, acks: Sequence[types.StreamAck], options: CallOptions, *, done: bool) -> bool:
+    async def ack(
+        self, lease: SubscriptionLeaseRef, acks: Sequence[types.StreamAck], options: CallOptions, *, done: bool
+    ) -> bool:
         """Call ``Ack``."""
         request = pb.AckRequest(
             lease=_encode_lease(lease),
@@ -102,7 +104,7 @@ class GrpcSubscriptions:
         response: pb.AckResponse = await self._call("Ack", request, options)
         return response.next_wake
 
-    async def release(self, lease: LeaseRef, options: CallOptions) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, options: CallOptions) -> None:
         """Call ``Release``."""
         request = pb.ReleaseRequest(lease=_encode_lease(lease), idempotency_key=options.idempotency_key)
         await self._call("Release", request, options)
@@ -122,8 +124,8 @@ class GrpcSubscriptions:
         )
 
 
-def _encode_lease(lease: LeaseRef) -> pb.LeaseRef:
-    return pb.LeaseRef(
+def _encode_lease(lease: SubscriptionLeaseRef) -> pb.SubscriptionLeaseRef:
+    return pb.SubscriptionLeaseRef(
         subscription_id=lease.subscription,
         wake_id=lease.wake_id,
         generation=lease.generation,

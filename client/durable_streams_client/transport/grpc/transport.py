@@ -63,7 +63,7 @@ CHANNEL_OPTIONS = [
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),
-    # Use a fixed flow-control window. The pings that size it dynamically wait behind data on a narrow link, and their
+    # Use a fixed flow-control window. The pings that size it dynamically wait behind data on a slow network, and their
     # timeout closes the connection even while data arrives. A keepalive ping is sent only after silence.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", 1024 * 1024),
@@ -344,7 +344,7 @@ async def _read_page(
 ) -> pb.Page:
     """Call ``Read``, and apply the timeout only until the response begins.
 
-    A page can hold the largest append, which may need minutes on a narrow link. Keepalives detect a link that dies
+    A page can hold the largest append, which may need minutes on a slow network. Keepalives detect a link that dies
     meanwhile. A unary call reports nothing until it is complete, so this uses a streaming call, which is the same on
     the wire.
     """

@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from durable_streams_client import errors, types
 from durable_streams_client.transport.http import codec
-from durable_streams_client.types import CallOptions, LeaseRef, SubscriptionInfo
+from durable_streams_client.types import CallOptions, SubscriptionInfo, SubscriptionLeaseRef
 
 _COLLECTION = f"{codec.RESERVED_PREFIX}subscriptions"
 
@@ -73,14 +73,16 @@ class HttpSubscriptions:
         for path in paths:
             await self._request("DELETE", f"{_path(name)}/streams/{quote(path)}", deadline_s)
 
-    async def claim(self, name: str, worker: str, options: CallOptions) -> types.LeaseGrant:
+    async def claim(self, name: str, worker: str, options: CallOptions) -> types.SubscriptionLeaseGrant:
         """Send ``POST /subscriptions/NAME/claim``."""
         body = {"worker": worker}
         response = await self._request("POST", f"{_path(name)}/claim", _deadline(options), body)
         document = json.loads(response.body)
         return decode_grant(name, document, document["token"], document["lease_ttl_ms"] / 1000)
 
-    async def ack(self, lease: LeaseRef, acks: Sequence[types.StreamAck], options: CallOptions, *, done: bool) -> bool:
+    async def ack(
+        self, lease: SubscriptionLeaseRef, acks: Sequence[types.StreamAck], options: CallOptions, *, done: bool
+    ) -> bool:
         """Send ``POST /subscriptions/NAME/ack``."""
         offsets = [{"stream": ack.path, "offset": ack.offset} for ack in acks]
         body = {"wake_id": lease.wake_id, "generation": lease.generation, "acks": offsets, "done": done}
@@ -88,7 +90,7 @@ class HttpSubscriptions:
         response = await self._request("POST", path, _deadline(options), body, token=lease.token)
         return bool(json.loads(response.body)["next_wake"])
 
-    async def release(self, lease: LeaseRef, options: CallOptions) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, options: CallOptions) -> None:
         """Send ``POST /subscriptions/NAME/release``."""
         body = {"wake_id": lease.wake_id, "generation": lease.generation}
         await self._request("POST", f"{_path(lease.subscription)}/release", _deadline(options), body, token=lease.token)
@@ -110,7 +112,7 @@ class HttpSubscriptions:
         return response
 
 
-def decode_grant(name: str, document: Any, token: str, lease_s: float) -> types.LeaseGrant:
+def decode_grant(name: str, document: Any, token: str, lease_s: float) -> types.SubscriptionLeaseGrant:
     """Decode a claim response or the body of a webhook request."""
     streams = tuple(
         types.PendingStream(
@@ -119,7 +121,9 @@ def decode_grant(name: str, document: Any, token: str, lease_s: float) -> types.
         for stream in document["streams"]
         if stream["has_pending"]
     )
-    return types.LeaseGrant(LeaseRef(name, document["wake_id"], document["generation"], token), streams, lease_s)
+    return types.SubscriptionLeaseGrant(
+        SubscriptionLeaseRef(name, document["wake_id"], document["generation"], token), streams, lease_s
+    )
 
 
 def decode_jwks(body: bytes) -> list[types.SigningKey]:

@@ -21,7 +21,7 @@ from durable_streams_cluster.cli.serve import load_node_config
 from durable_streams_cluster.cli.supervisor import gather_until
 from durable_streams_cluster.common.errors import ConfigError, StorageError
 from durable_streams_cluster.config.schema import ENV_PREFIX, LISTENERS
-from durable_streams_cluster.storage.data_dir import check_shard_count, is_shard_directory, shard_directory
+from durable_streams_cluster.storage.data_dir import check_shard_count, is_shard_data_dir, shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile
 
 _DESCRIPTION = """\
@@ -90,10 +90,10 @@ def _check_data_dirs(plan: ClusterPlan) -> None:
     names, root = [node.name for node in plan.nodes], Path(plan.data_dir)
     for node in plan.nodes:
         check_shard_count(Path(node.data_dir), plan.shards)
-    pattern = "*/identity" if plan.shards == 1 else f"{shard_directory(Path('*'), 0, plan.shards)}/identity"
+    pattern = "*/identity" if plan.shards == 1 else f"{shard_data_dir(Path('*'), 0, plan.shards)}/identity"
     for identity_path in sorted(root.glob(pattern)):
         directory = root / identity_path.relative_to(root).parts[0]
-        if is_shard_directory(directory):  # It belongs to a standalone ``serve --shards``.
+        if is_shard_data_dir(directory):  # It belongs to a standalone ``serve --shards``.
             continue
         try:
             identity = IdentityFile(identity_path.parent).read()
@@ -136,7 +136,7 @@ def _check_ports(plan: ClusterPlan) -> None:
 def _standalone_data_notice(plan: ClusterPlan) -> str:
     """Return a notice if the directory holds the data of a standalone ``serve``, which also defaults to ./data."""
     root = Path(plan.data_dir)
-    if (root / "identity").exists() or any(map(is_shard_directory, root.glob("*"))):
+    if (root / "identity").exists() or any(map(is_shard_data_dir, root.glob("*"))):
         return f"note: {plan.data_dir} also holds the data of a standalone node; this cluster does not use it"
     return ""
 

@@ -87,7 +87,7 @@ class ClusterPlan:
 
 
 def plan_cluster(count: int, data_dir: str, base_port: int, shards: int = 1) -> ClusterPlan:
-    """Lay out a cluster of ``count`` nodes with ``shards`` shards.
+    """Lay out ``count`` nodes with ``shards`` shards.
 
     Node i (from 0) gets four consecutive ports starting at ``base_port + 10 * i``, and the directory ``n<i+1>`` in
     ``data_dir``. Its shards derive their ports and directories from those, as in ``serve --shards``.

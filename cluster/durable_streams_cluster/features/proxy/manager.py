@@ -58,7 +58,7 @@ class ResponseManager:
         self._recorders: dict[str, tuple[ResponseRecorder, asyncio.Task[ResponseOutcome]]] = {}
         self._outcomes = {outcome.value: 0 for outcome in ResponseOutcome}
         self._pending_requests = 0
-        self._slots_by_owner = Counter[str | None]()
+        self._permits_by_owner = Counter[str | None]()
         """The number of pending requests and recorders of each owner."""
         self._draining = False
         self.metadata = ResponseMetadataStore(streams)
@@ -67,17 +67,17 @@ class ResponseManager:
         return str(UUID(int=self._rng.getrandbits(128), version=4))
 
     @contextlib.contextmanager
-    def reserve_slot(self, principal: Principal) -> Iterator[None]:
+    def reserve_permit(self, principal: Principal) -> Iterator[None]:
         """Reserve capacity for one upstream request. Raises Overloaded or ShuttingDown.
 
-        An owner gets another slot only while it holds fewer than are free. One owner can therefore take half of the
-        slots, and the next one half of the rest. Principals without an owner name cannot be told apart and have no
+        An owner gets another permit only while it holds fewer than are free. One owner can therefore take half of the
+        permits, and the next one half of the rest. Principals without an owner name cannot be told apart and have no
         such limit.
         """
         if self._draining:
             raise ShuttingDown("this node is shutting down; the upstream request was not sent")
         limit, owner = self._config.max_requests, principal.owner()
-        free, held = limit - self._pending_requests - len(self._recorders), self._slots_by_owner[owner]
+        free, held = limit - self._pending_requests - len(self._recorders), self._permits_by_owner[owner]
         if free <= 0:
             raise Overloaded(f"too many upstream requests in flight (limit {limit}); the request was not sent")
         if owner is not None and held >= free:
@@ -85,17 +85,17 @@ class ResponseManager:
                 f"this principal has too many upstream requests in flight ({held}); the request was not sent"
             )
         self._pending_requests += 1
-        self._slots_by_owner[owner] += 1
+        self._permits_by_owner[owner] += 1
         try:
             yield
         finally:
             self._pending_requests -= 1
-            self._release_slot(owner)
+            self._release_permit(owner)
 
-    def _release_slot(self, owner: str | None) -> None:
-        self._slots_by_owner[owner] -= 1
-        if not self._slots_by_owner[owner]:
-            del self._slots_by_owner[owner]
+    def _release_permit(self, owner: str | None) -> None:
+        self._permits_by_owner[owner] -= 1
+        if not self._permits_by_owner[owner]:
+            del self._permits_by_owner[owner]
 
     async def check_quota(self, principal: Principal, auth: HttpAuthenticator) -> None:
         """Check that the principal's quota allows another recording, before the upstream request is sent.
@@ -123,7 +123,7 @@ class ResponseManager:
     async def start_recording(
         self, upstream: UpstreamResponse, headers: RawHeaders, principal: Principal, auth: HttpAuthenticator
     ) -> tuple[str, int]:
-        """Start recording a response body in the background. Call this inside ``reserve_slot``.
+        """Start recording a response body in the background. Call this inside ``reserve_permit``.
 
         Args:
             upstream: The upstream response.
@@ -146,13 +146,13 @@ class ResponseManager:
         recorder = ResponseRecorder(self._streams, self.metadata, response_id, upstream, principal, auth, *size_limits)
         task = asyncio.create_task(recorder.run(), name="proxy recorder")
         self._recorders[response_id] = recorder, task
-        self._slots_by_owner[principal.owner()] += 1
+        self._permits_by_owner[principal.owner()] += 1
         task.add_done_callback(lambda done: self._on_recorder_done(response_id, principal.owner(), done))
         return response_id, expires_s
 
     def _on_recorder_done(self, response_id: str, owner: str | None, task: asyncio.Task[ResponseOutcome]) -> None:
         del self._recorders[response_id]
-        self._release_slot(owner)
+        self._release_permit(owner)
         if task.cancelled():
             return
         if (error := task.exception()) is not None:

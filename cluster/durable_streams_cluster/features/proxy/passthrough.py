@@ -83,7 +83,7 @@ class PassthroughApi:
     async def _relay(self, request: Request, principal: Principal) -> None:
         target = self._resolve_target(request)
         body = await self._host.read_body(request, principal, is_forwarded=True)
-        with self._responses.reserve_slot(principal):
+        with self._responses.reserve_permit(principal):
             await self._responses.check_quota(principal, self._host.auth)
             upstream = await self._upstream.request(
                 request.method, target, forwarding.passthrough_request_headers(request.scope["headers"]), body
@@ -96,7 +96,7 @@ class PassthroughApi:
                 raise
             relayed = relay.rename_reserved(upstream_headers, is_passthrough=True)
             headers = [*COMMON, SANDBOX, *relay.expose([*locations, *relayed])]
-            if response_id is None:  # No recorder takes over the slot, and the upstream connection stays in use.
+            if response_id is None:  # No recorder takes over the permit, and the upstream connection stays in use.
                 with closing(upstream):
                     await relay.send_unrecorded(upstream, upstream.status, headers, request.send, self._max_bytes)
                 return

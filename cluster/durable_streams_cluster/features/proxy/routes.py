@@ -135,7 +135,7 @@ class ProxyApi:
         raw_headers = request.scope["headers"]
         method, target = self._parse_upstream_request(raw_headers)
         body = await self._host.read_body(request, principal, is_forwarded=True)
-        with self._responses.reserve_slot(principal):
+        with self._responses.reserve_permit(principal):
             await self._responses.check_quota(principal, self._host.auth)
             upstream = await self._upstream.request(method, target, forwarding.proxy_request_headers(raw_headers), body)
             headers = forwarding.response_headers(upstream.headers)

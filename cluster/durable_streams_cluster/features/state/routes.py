@@ -51,7 +51,7 @@ class StateView:
             ClusterError: The stream could not be read.
         """
         until = request.at if isinstance(request.at, Offset) else None
-        # The probe validates the offset. It also waits for an unresponsive shard, which must not happen in a slot that
+        # The probe validates the offset. It also waits for an unresponsive shard, which must not hold a permit that
         # the streams of the other shards need.
         if until is not None or self._has_remote_shards:
             probe = await self._streams.read(path, until or OffsetSentinel.START, 1)
@@ -60,7 +60,7 @@ class StateView:
             del probe
         for max_bytes in HISTORY_LIMITS:
             with contextlib.suppress(_HistoryTooLargeError):
-                async with self._queue.slot(max_bytes):
+                async with self._queue.permit(max_bytes):
                     return await self._read(path, until, max_bytes)
         message = f"needs more than {MAX_HISTORY_BYTES // MIB} MiB of history; enable the compact-state policy"
         raise BadRequest("view", message, "too_large")

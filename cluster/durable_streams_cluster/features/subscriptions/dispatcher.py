@@ -25,7 +25,7 @@ from durable_streams_cluster.features.subscriptions import leases, schemas
 from durable_streams_cluster.features.subscriptions.authorization import SubscriptionAuthorizer
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.index import IndexedSubscription
-from durable_streams_cluster.features.subscriptions.leases import Lease, Wake
+from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease, Wake
 from durable_streams_cluster.features.subscriptions.limiter import ConcurrencyLimiter, KeyLimit
 from durable_streams_cluster.features.subscriptions.model import Change, StreamProgress
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
@@ -322,7 +322,9 @@ class WakeDispatcher:
             async with asyncio.timeout(timeout_ms / 1000):
                 await state.changed.wait()
 
-    async def _swap_lease(self, subscription: IndexedSubscription, expected: Lease, updated: Lease) -> None:
+    async def _swap_lease(
+        self, subscription: IndexedSubscription, expected: SubscriptionLease, updated: SubscriptionLease
+    ) -> None:
         """Replace ``expected`` with ``updated``, unless the subscription's lease has changed in the meantime."""
 
         def decide(current: IndexedSubscription) -> tuple[Change | None, None]:
@@ -332,7 +334,9 @@ class WakeDispatcher:
 
     # --------------------------------------------------------------------------------------------------------- delivery
 
-    async def _deliver(self, subscription: IndexedSubscription, state: _DispatchState, lease: Lease) -> None:
+    async def _deliver(
+        self, subscription: IndexedSubscription, state: _DispatchState, lease: SubscriptionLease
+    ) -> None:
         if not self._index.has_pending(subscription):
             await self._swap_lease(subscription, lease, leases.end_wake(lease))
         elif subscription.checked_definition.spec.type == "webhook":
@@ -343,7 +347,7 @@ class WakeDispatcher:
         else:
             await self._publish_wake_event(subscription, lease, next(iter(subscription.pending)))
 
-    async def _publish_wake_event(self, subscription: IndexedSubscription, lease: Lease, path: str) -> None:
+    async def _publish_wake_event(self, subscription: IndexedSubscription, lease: SubscriptionLease, path: str) -> None:
         """Append a wake event to the wake stream, and schedule a retry if the stream rejects it."""
         wake_stream = subscription.checked_definition.spec.wake_stream
         assert wake_stream is not None
@@ -371,12 +375,12 @@ class WakeDispatcher:
             )
             await self._swap_lease(subscription, lease, self._schedule_retry(lease, f"wake stream {reason}"))
 
-    def _schedule_retry(self, lease: Lease, error: str, wake_id: str | None = None) -> Lease:
+    def _schedule_retry(self, lease: SubscriptionLease, error: str, wake_id: str | None = None) -> SubscriptionLease:
         failure = DeliveryFailure(truncate(error, MAX_ERROR_CHARS), self._clock.wall_ms())
         return leases.schedule_retry(lease, failure, self._service.now_ms(), self._rng.random(), wake_id)
 
     async def _deliver_webhook(
-        self, subscription: IndexedSubscription, lease: Lease, key_limits: list[KeyLimit]
+        self, subscription: IndexedSubscription, lease: SubscriptionLease, key_limits: list[KeyLimit]
     ) -> None:
         """Call the webhook within the concurrency limits, and record the outcome in the subscription's log."""
         work: list[StreamProgress] = []
@@ -420,7 +424,7 @@ class WakeDispatcher:
         ]
 
     async def _call_webhook(
-        self, subscription: IndexedSubscription, lease: Lease, work: list[StreamProgress]
+        self, subscription: IndexedSubscription, lease: SubscriptionLease, work: list[StreamProgress]
     ) -> DeliveryResult:
         """Send a signed webhook request, and classify the response."""
         definition, url = subscription.checked_definition, subscription.checked_definition.spec.webhook
@@ -449,7 +453,7 @@ class WakeDispatcher:
         return DeliveryResult(DeliveryOutcome.DONE if schemas.is_done(response.body) else DeliveryOutcome.ACCEPTED)
 
     def _change_for_outcome(
-        self, current: IndexedSubscription, lease: Lease, work: list[StreamProgress], result: DeliveryResult
+        self, current: IndexedSubscription, lease: SubscriptionLease, work: list[StreamProgress], result: DeliveryResult
     ) -> Change | None:
         """Return the change that records the outcome of a delivery.
 

@@ -13,11 +13,11 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from durable_streams_client.types import (
-    LeaseGrant,
-    LeaseRef,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
+    SubscriptionLeaseGrant,
+    SubscriptionLeaseRef,
     SubscriptionSpec,
 )
 from durable_streams_cluster.api.shards import CallServer, ControlCalls, Method, ShardCalls
@@ -68,8 +68,8 @@ LIST = Method("subscriptions.list", tuple[OnBehalfOf], _Reply[list[SubscriptionI
 DELETE = Method("subscriptions.delete", tuple[str, OnBehalfOf], _Reply[None])
 LINK = Method("subscriptions.link", tuple[str, list[str], OnBehalfOf], _Reply[None])
 UNLINK = Method("subscriptions.unlink", tuple[str, list[str], OnBehalfOf], _Reply[None])
-CLAIM = Method("subscriptions.claim", tuple[str, str, OnBehalfOf, str], _Reply[LeaseGrant])
-ACK = Method("subscriptions.ack", tuple[LeaseRef, list[StreamAck], str, bool], _Reply[bool])
+CLAIM = Method("subscriptions.claim", tuple[str, str, OnBehalfOf, str], _Reply[SubscriptionLeaseGrant])
+ACK = Method("subscriptions.ack", tuple[SubscriptionLeaseRef, list[StreamAck], str, bool], _Reply[bool])
 VERIFY_TOKEN = Method("subscriptions.verify-token", tuple[str, str], _Reply[None])
 SIGNING_KEYS = Method("subscriptions.signing-keys", tuple[()], _Reply[list[SigningKey]])
 
@@ -100,16 +100,20 @@ class _Forwarder(ABC):
         """Forward the removal of links."""
         await self._write(name, UNLINK, (name, list(paths), principal))
 
-    async def claim(self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str) -> LeaseGrant:
+    async def claim(
+        self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str
+    ) -> SubscriptionLeaseGrant:
         """Forward the claim."""
         return await self._write(name, CLAIM, (name, worker, principal, idempotency_key), idempotency_key)
 
-    async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool) -> bool:
+    async def ack(
+        self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool
+    ) -> bool:
         """Forward the acknowledgements."""
         lease = replace(lease, generation=_clamp_to_int64(lease.generation))
         return await self._write(lease.subscription, ACK, (lease, list(acks), idempotency_key, done), idempotency_key)
 
-    async def release(self, lease: LeaseRef, idempotency_key: str) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, idempotency_key: str) -> None:
         """Forward the release."""
         await self.ack(lease, (), idempotency_key, done=True)
 

@@ -8,12 +8,12 @@ from typing import Literal
 
 from durable_streams_client.types import (
     DeliveryFailure,
-    LeaseGrant,
-    LeaseRef,
     LinkedStream,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
+    SubscriptionLeaseGrant,
+    SubscriptionLeaseRef,
     SubscriptionSpec,
 )
 from durable_streams_cluster.common.clock import Clock
@@ -203,7 +203,9 @@ class LocalSubscriptions:
         await self._authorizer.check_may_modify(caller, await self._service.get(name))
         await self._service.unlink(name, paths, partial(self._authorizer.check_may_modify, caller))
 
-    async def claim(self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str) -> LeaseGrant:
+    async def claim(
+        self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str
+    ) -> SubscriptionLeaseGrant:
         """Acquire the lease and issue a worker token for it."""
         caller = self._admit(principal, name)
         validation.check_size("idempotency_key", len(idempotency_key), validation.MAX_OPAQUE_BYTES)
@@ -222,16 +224,20 @@ class LocalSubscriptions:
         expires_s = (self._clock.wall_ms() + TOKEN_TTL_MS) // 1000
         token = key.issue_token(name, lease.generation, expires_s)
         streams = tuple(stream.to_pending() for stream in work)
-        return LeaseGrant(LeaseRef(name, lease.wake.id, lease.generation, token), streams, ttl_ms / 1000)
+        return SubscriptionLeaseGrant(
+            SubscriptionLeaseRef(name, lease.wake.id, lease.generation, token), streams, ttl_ms / 1000
+        )
 
-    async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool) -> bool:
+    async def ack(
+        self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool
+    ) -> bool:
         """Acknowledge offsets. The request is authorized by its worker token, not by scopes."""
         token_generation = await self._token_generation(lease.subscription, lease.token)
         validation.check_size("idempotency_key", len(idempotency_key), validation.MAX_OPAQUE_BYTES)
         validation.check_acks(acks, self._max_path_bytes)
         return await self._service.ack(lease, token_generation, acks, idempotency_key, self._check_worker, done=done)
 
-    async def release(self, lease: LeaseRef, idempotency_key: str) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, idempotency_key: str) -> None:
         """End the lease without acknowledging anything."""
         await self.ack(lease, (), idempotency_key, done=True)
 

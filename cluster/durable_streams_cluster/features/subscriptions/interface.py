@@ -7,11 +7,11 @@ from typing import Annotated, Protocol
 from msgspec import Meta
 
 from durable_streams_client.types import (
-    LeaseGrant,
-    LeaseRef,
     SigningKey,
     StreamAck,
     SubscriptionInfo,
+    SubscriptionLeaseGrant,
+    SubscriptionLeaseRef,
     SubscriptionSpec,
 )
 from durable_streams_cluster.common.limits import KIB
@@ -63,15 +63,19 @@ class SubscriptionApi(Protocol):
         """Remove explicit links."""
         ...
 
-    async def claim(self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str) -> LeaseGrant:
+    async def claim(
+        self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str
+    ) -> SubscriptionLeaseGrant:
         """Acquire the lease on the pending work."""
         ...
 
-    async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool) -> bool:
+    async def ack(
+        self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool
+    ) -> bool:
         """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending."""
         ...
 
-    async def release(self, lease: LeaseRef, idempotency_key: str) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, idempotency_key: str) -> None:
         """End the lease without acknowledging anything."""
         ...
 

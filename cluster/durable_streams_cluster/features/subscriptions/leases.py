@@ -43,7 +43,7 @@ class Wake(msgspec.Struct, frozen=True, omit_defaults=True):
     """The credential of that request."""
 
 
-class Lease(msgspec.Struct, frozen=True, omit_defaults=True):
+class SubscriptionLease(msgspec.Struct, frozen=True, omit_defaults=True):
     """Wake state of a subscription.
 
     The field names are part of the stored format.
@@ -59,14 +59,14 @@ class Lease(msgspec.Struct, frozen=True, omit_defaults=True):
     """Idempotency key of the request that ended the last wake."""
 
 
-def start_wake(lease: Lease, wake_id: str, now_ms: int) -> Lease:
+def start_wake(lease: SubscriptionLease, wake_id: str, now_ms: int) -> SubscriptionLease:
     """Start an unclaimed wake with the next generation. It is due for delivery immediately."""
     assert lease.wake is None
-    return Lease(lease.generation + 1, Wake(wake_id, now_ms))
+    return SubscriptionLease(lease.generation + 1, Wake(wake_id, now_ms))
 
 
 def claim(
-    lease: Lease,
+    lease: SubscriptionLease,
     worker: str,
     wake_id: str,
     now_ms: int,
@@ -75,7 +75,7 @@ def claim(
     has_pending: bool,
     idempotency_key: str,
     claimant: CredentialRef,
-) -> Lease:
+) -> SubscriptionLease:
     """Grant the lease to a worker (PROTOCOL 7.2).
 
     Args:
@@ -106,16 +106,16 @@ def claim(
     if not has_pending:
         raise SubscriptionError("NO_PENDING_WORK", "subscription has no pending work")
     if wake is None or wake.holder is not None:
-        return Lease(
+        return SubscriptionLease(
             lease.generation + 1, Wake(wake_id, now_ms + ttl_ms, worker, claim_key=idempotency_key, claimant=claimant)
         )
-    return Lease(
+    return SubscriptionLease(
         lease.generation,
         replace(wake, holder=worker, due_ms=now_ms + ttl_ms, claim_key=idempotency_key, claimant=claimant),
     )
 
 
-def check_not_fenced(lease: Lease, generation: int, wake_id: str) -> Wake:
+def check_not_fenced(lease: SubscriptionLease, generation: int, wake_id: str) -> Wake:
     """Return the wake that a worker refers to. Raises ``FENCED`` if it has ended (PROTOCOL 7.3)."""
     wake = lease.wake
     if wake is None or (lease.generation, wake.id) != (generation, wake_id):
@@ -123,26 +123,26 @@ def check_not_fenced(lease: Lease, generation: int, wake_id: str) -> Wake:
     return wake
 
 
-def fenced(lease: Lease) -> SubscriptionError:
+def fenced(lease: SubscriptionLease) -> SubscriptionError:
     """Return the error for a worker that does not hold the lease."""
     return SubscriptionError("FENCED", "wake has ended or was superseded", generation=lease.generation)
 
 
-def renew(lease: Lease, now_ms: int, ttl_ms: int) -> Lease:
+def renew(lease: SubscriptionLease, now_ms: int, ttl_ms: int) -> SubscriptionLease:
     """Extend the lease to ``ttl_ms`` from now. If the wake is unclaimed, the webhook becomes its holder."""
     assert lease.wake is not None
     wake = replace(lease.wake, holder=lease.wake.holder or WEBHOOK_HOLDER, due_ms=now_ms + ttl_ms, attempts=0)
-    return Lease(lease.generation, wake)
+    return SubscriptionLease(lease.generation, wake)
 
 
-def end_wake(lease: Lease, idempotency_key: str = "") -> Lease:
+def end_wake(lease: SubscriptionLease, idempotency_key: str = "") -> SubscriptionLease:
     """End the wake on completion, release or expiry. The idempotency key identifies the request, if there is one."""
-    return Lease(lease.generation, ended_by=idempotency_key)
+    return SubscriptionLease(lease.generation, ended_by=idempotency_key)
 
 
 def schedule_retry(
-    lease: Lease, failure: DeliveryFailure, now_ms: int, random_fraction: float, wake_id: str | None = None
-) -> Lease:
+    lease: SubscriptionLease, failure: DeliveryFailure, now_ms: int, random_fraction: float, wake_id: str | None = None
+) -> SubscriptionLease:
     """Record a failed delivery and schedule the next attempt with exponential backoff.
 
     Args:
@@ -159,16 +159,18 @@ def schedule_retry(
         1 + JITTER * (2 * random_fraction - 1)
     )
     generation = lease.generation + (wake_id is not None)
-    return Lease(generation, Wake(wake_id or wake.id, now_ms + int(delay_ms), None, wake.attempts + 1), failure)
+    return SubscriptionLease(
+        generation, Wake(wake_id or wake.id, now_ms + int(delay_ms), None, wake.attempts + 1), failure
+    )
 
 
-def replace_wake(lease: Lease, wake_id: str) -> Lease:
+def replace_wake(lease: SubscriptionLease, wake_id: str) -> SubscriptionLease:
     """Give the wake a new ID and generation, which fences any worker that may have received it."""
     assert lease.wake is not None
     return replace(lease, generation=lease.generation + 1, wake=replace(lease.wake, id=wake_id))
 
 
-def schedule_redelivery(lease: Lease, now_ms: int) -> Lease:
+def schedule_redelivery(lease: SubscriptionLease, now_ms: int) -> SubscriptionLease:
     """Make an unclaimed wake due again, so that another event is appended to the wake stream."""
     assert lease.wake is not None
     return replace(lease, wake=replace(lease.wake, attempts=lease.wake.attempts + 1, due_ms=now_ms))

@@ -1,13 +1,13 @@
 """A concurrency limiter with a global limit and per-key limits.
 
-A request acquires all its slots atomically and holds none while it waits. It therefore delays only requests that need
+A request acquires all its permits atomically and holds none while it waits. It therefore delays only requests that need
 the same keys.
 
-Nested semaphores would not work. A request that held the last slot of a host while it waited for a slot of its owner
-would block all other owners from that host.
+Nested semaphores would not work. A request that held the last permit of a host while it waited for a permit of its
+owner would block all other owners from that host.
 
-Slow requests under a few keys could still take every slot. The second half of the slots is therefore reserved for keys
-that hold almost none.
+Slow requests under a few keys could still take every permit. The second half of the permits is therefore reserved for
+keys that hold almost none.
 """
 
 import asyncio
@@ -16,8 +16,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
-RESERVED_SLOTS_PER_KEY = 2
-"""Once half of all slots are in use, a key gets another one only if it holds fewer than this."""
+RESERVED_PERMITS_PER_KEY = 2
+"""Once half of all permits are in use, a key gets another one only if it holds fewer than this."""
 
 
 class KeyLimit(NamedTuple):
@@ -41,14 +41,14 @@ class ConcurrencyLimiter:
 
     @asynccontextmanager
     async def acquire(self, *key_limits: KeyLimit) -> AsyncIterator[None]:
-        """Hold one global slot and one slot of each key, acquired atomically."""
+        """Hold one global permit and one permit of each key, acquired atomically."""
         if key_limits in self._waiters or not self._has_capacity(key_limits):
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiters.setdefault(key_limits, deque()).append(waiter)
             try:
                 await waiter
             except asyncio.CancelledError:
-                if not waiter.cancelled():  # The slots were granted just before the cancellation.
+                if not waiter.cancelled():  # The permits were granted just before the cancellation.
                     self._release(key_limits)
                 raise
         else:
@@ -59,7 +59,7 @@ class ConcurrencyLimiter:
             self._release(key_limits)
 
     def _has_capacity(self, key_limits: tuple[KeyLimit, ...]) -> bool:
-        share = self._limit if 2 * self._in_use < self._limit else RESERVED_SLOTS_PER_KEY
+        share = self._limit if 2 * self._in_use < self._limit else RESERVED_PERMITS_PER_KEY
         return self._in_use < self._limit and all(
             self._in_use_by_key[key_limit] < min(key_limit.limit, share) for key_limit in key_limits
         )

@@ -11,7 +11,7 @@ import msgspec
 
 from durable_streams_client.types import PendingStream
 from durable_streams_cluster.auth.credential_ref import CredentialRef
-from durable_streams_cluster.features.subscriptions.leases import Lease
+from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease
 from durable_streams_cluster.streams.metadata import Generation
 from durable_streams_cluster.streams.offsets import START, Offset
 
@@ -45,7 +45,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     """The credential on whose authority the subscription acts."""
 
 
-class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SubscriptionLink(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A subscription's cursor in one stream."""
 
     stream_id: int
@@ -76,18 +76,18 @@ class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 return Offset(generation.number, position)
         return START
 
-    def link_at(self, position: int, *, explicit: bool) -> Link:
+    def link_at(self, position: int, *, explicit: bool) -> SubscriptionLink:
         """Return the link that acknowledges everything up to an append boundary."""
-        return Link(self.id, position, explicit, self.offset_at(position).generation)
+        return SubscriptionLink(self.id, position, explicit, self.offset_at(position).generation)
 
-    def acked_position(self, link: Link | None) -> int:
+    def acked_position(self, link: SubscriptionLink | None) -> int:
         """Return the position up to which the stream needs no processing.
 
         This covers data that was acknowledged, predates the link, was inherited by a fork, or was trimmed by retention.
         """
         return max(self.head, self.processed_position(link))
 
-    def processed_position(self, link: Link | None) -> int:
+    def processed_position(self, link: SubscriptionLink | None) -> int:
         """Return ``acked_position`` as it would be without retention.
 
         A restore or an unsafe recovery can take the stream's shard back to before the cursor was stored. New data then
@@ -113,7 +113,7 @@ class StreamProgress(NamedTuple):
     """The acknowledged offset."""
     tail: str
     """The tail offset, or empty if the stream does not exist."""
-    link: Link
+    link: SubscriptionLink
     """The link that would acknowledge everything up to the tail."""
     backlog_bytes: int = 0
     """The size of the unacknowledged data."""
@@ -135,8 +135,8 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether this record discards all earlier state."""
     definition: Definition | None = None
     """The definition. The subscription exists once a record with this field is applied."""
-    lease: Lease | None = None
-    links: dict[str, Link | None] = {}
+    lease: SubscriptionLease | None = None
+    links: dict[str, SubscriptionLink | None] = {}
     """Updated links, by path. None removes a link."""
     write_id: str = ""
     """Random ID by which the writer recognizes this record after an append with an unknown outcome."""
@@ -159,7 +159,7 @@ def decode(body: bytes) -> list[Change]:
 
 
 def snapshot_records(
-    definition: Definition, lease: Lease, links: Mapping[str, Link | None], write_id: str = ""
+    definition: Definition, lease: SubscriptionLease, links: Mapping[str, SubscriptionLink | None], write_id: str = ""
 ) -> Iterator[Change]:
     """Yield the complete state of a subscription as records of bounded size.
 
@@ -181,13 +181,13 @@ class Subscription:
         self.id = name
         self.definition: Definition | None = None
         """The definition, or None while the subscription is still being created."""
-        self.lease = Lease()
-        self.links: dict[str, Link] = {}
+        self.lease = SubscriptionLease()
+        self.links: dict[str, SubscriptionLink] = {}
 
     def apply(self, change: Change) -> None:
         """Apply the next record of the log."""
         if change.reset:
-            self.definition, self.lease, self.links = None, Lease(), {}
+            self.definition, self.lease, self.links = None, SubscriptionLease(), {}
         self.definition = change.definition or self.definition
         self.lease = change.lease or self.lease
         for path, link in change.links.items():

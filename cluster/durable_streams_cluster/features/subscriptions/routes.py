@@ -6,7 +6,7 @@ from random import Random
 from typing import Literal, NamedTuple, get_args
 from urllib.parse import unquote
 
-from durable_streams_client.types import LeaseRef
+from durable_streams_client.types import SubscriptionLeaseRef
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import PUBLIC_PRINCIPAL, PolicyEpoch, Principal, UsageCounters
@@ -99,7 +99,7 @@ class JsonHandler:
                 return 200, schemas.encode_grant(await api.claim(name, worker, principal, key))
             case "ack" | "release":
                 body = schemas.decode_ack(request.body)
-                lease = LeaseRef(name, body.wake_id, body.generation, request.worker_token)
+                lease = SubscriptionLeaseRef(name, body.wake_id, body.generation, request.worker_token)
                 if request.route.operation == "ack":
                     return 200, schemas.encode_ack_response(
                         next_wake=await api.ack(lease, body.stream_acks(), key, done=body.done)

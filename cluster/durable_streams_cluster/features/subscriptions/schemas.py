@@ -13,7 +13,7 @@ import msgspec
 from durable_streams_client import types
 from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.leases import Lease
+from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease
 from durable_streams_cluster.features.subscriptions.model import StreamProgress
 from durable_streams_cluster.http_api.headers import format_sortable_time
 
@@ -127,7 +127,7 @@ def encode_list(subscriptions: Iterable[types.SubscriptionInfo]) -> bytes:
     return _encode({"subscriptions": [_summary(info) for info in subscriptions]})
 
 
-def encode_grant(grant: types.LeaseGrant) -> bytes:
+def encode_grant(grant: types.SubscriptionLeaseGrant) -> bytes:
     """Encode the response to a claim (PROTOCOL 7.2)."""
     return _encode(
         {
@@ -208,7 +208,9 @@ def encode_wake_event(name: str, path: str, generation: int, now_ms: int) -> byt
     return _encode({"type": "wake", "subscription_id": name, "stream": path, "generation": generation, "ts": now_ms})
 
 
-def encode_webhook(name: str, base_url: str, lease: Lease, token: str, work: Iterable[StreamProgress]) -> bytes:
+def encode_webhook(
+    name: str, base_url: str, lease: SubscriptionLease, token: str, work: Iterable[StreamProgress]
+) -> bytes:
     """Encode the body of a webhook request (PROTOCOL 7.1)."""
     assert lease.wake is not None
     return _encode(

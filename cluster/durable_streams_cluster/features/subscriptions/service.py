@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from durable_streams_client.types import Backlog, LeaseRef, StreamAck
+from durable_streams_client.types import Backlog, StreamAck, SubscriptionLeaseRef
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.clock import Clock
@@ -28,15 +28,15 @@ from durable_streams_cluster.features.subscriptions import leases, model
 from durable_streams_cluster.features.subscriptions.catalog import StreamCatalog
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError, errors_as_unknown_outcome
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription, SubscriptionIndex
-from durable_streams_cluster.features.subscriptions.leases import Lease
+from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease
 from durable_streams_cluster.features.subscriptions.model import (
     NEVER_ACKED,
     CanonicalSpec,
     Change,
     Definition,
-    Link,
     StreamProgress,
     StreamState,
+    SubscriptionLink,
     encode,
 )
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
@@ -166,7 +166,9 @@ class SubscriptionService:
         Returns:
             False if another writer got there first.
         """
-        for change in model.snapshot_records(definition, Lease(), await self._initial_links(definition.spec, owner)):
+        for change in model.snapshot_records(
+            definition, SubscriptionLease(), await self._initial_links(definition.spec, owner)
+        ):
             if offset is None:
                 command = Create(log_path, JSON, None, None, False, encode(change), None, owner=owner)
                 outcome = await self._streams.submit(command)
@@ -186,11 +188,11 @@ class SubscriptionService:
 
         await self.update(name, decide, authorize=authorize)
 
-    async def _initial_links(self, spec: CanonicalSpec, owner: str | None) -> dict[str, Link | None]:
+    async def _initial_links(self, spec: CanonicalSpec, owner: str | None) -> dict[str, SubscriptionLink | None]:
         """Link every covered stream at its tail, so that only later appends count as pending work."""
         await self._pacer.acquire(owner, len(spec.streams))
         remote = await self._catalog.describe_remote(spec.streams, owner)
-        links: dict[str, Link | None] = {
+        links: dict[str, SubscriptionLink | None] = {
             path: _link_at_tail(self.index.lookup(path, remote), explicit=True) for path in spec.streams
         }
         if spec.pattern is not None:
@@ -212,7 +214,7 @@ class SubscriptionService:
         remote = await self._catalog.describe_remote(paths, owner)
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
-            links: dict[str, Link | None] = {}
+            links: dict[str, SubscriptionLink | None] = {}
             for path in paths:
                 link = subscription.links.get(path)
                 if path == subscription.checked_definition.spec.wake_stream:
@@ -224,7 +226,7 @@ class SubscriptionService:
                     continue
                 stream = self.index.lookup(path, remote)
                 if self.index.covers(subscription, path, stream):
-                    links[path] = replace(link or Link(0, 0), explicit=True)
+                    links[path] = replace(link or SubscriptionLink(0, 0), explicit=True)
                 else:
                     links[path] = _link_at_tail(stream, explicit=True)
             if len(subscription.explicit_paths) + len(links) > MAX_EXPLICIT_LINKS:
@@ -242,7 +244,7 @@ class SubscriptionService:
         """Remove explicit links. A stream that matches the pattern stays linked and keeps its cursor."""
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
-            links: dict[str, Link | None] = {}
+            links: dict[str, SubscriptionLink | None] = {}
             for path in paths:
                 link = subscription.links.get(path)
                 if link is not None and link.explicit:
@@ -257,7 +259,7 @@ class SubscriptionService:
 
     async def claim(
         self, name: str, worker: str, idempotency_key: str, claimant: CredentialRef, authorize: Authorize
-    ) -> tuple[Lease, list[StreamProgress], int]:
+    ) -> tuple[SubscriptionLease, list[StreamProgress], int]:
         """Claim the pending work (PROTOCOL 7.2). A retry with the same idempotency key succeeds again.
 
         Returns:
@@ -270,7 +272,9 @@ class SubscriptionService:
         remote_resets = flushed.remote_resets if flushed is not None else 0
         is_flushed = flushed is not None and await self.watches.flush([flushed], refresh=MAX_STREAMS_PER_WAKE)
 
-        def decide(subscription: IndexedSubscription) -> tuple[Change | None, tuple[Lease, list[StreamProgress], int]]:
+        def decide(
+            subscription: IndexedSubscription,
+        ) -> tuple[Change | None, tuple[SubscriptionLease, list[StreamProgress], int]]:
             spec = subscription.checked_definition.spec
             if spec.type != "pull-wake":
                 raise SubscriptionError(
@@ -305,7 +309,7 @@ class SubscriptionService:
 
     async def ack(
         self,
-        lease: LeaseRef,
+        lease: SubscriptionLeaseRef,
         token_generation: int,
         acks: Sequence[StreamAck],
         idempotency_key: str,
@@ -346,9 +350,9 @@ class SubscriptionService:
         acks: Sequence[StreamAck],
         remote: Mapping[str, StreamState | None],
         remote_statuses: Mapping[StreamAck, OffsetStatus | None],
-    ) -> dict[str, Link | None]:
+    ) -> dict[str, SubscriptionLink | None]:
         """Return the links that the acks advance. Acks for deleted streams or earlier offsets are ignored."""
-        links: dict[str, Link | None] = {}
+        links: dict[str, SubscriptionLink | None] = {}
         for ack in acks:
             path = ack.path.strip("/")
             stream = self.index.lookup(path, remote)
@@ -372,12 +376,12 @@ class SubscriptionService:
 
     def links_for_completed_work(
         self, subscription: IndexedSubscription, work: Iterable[StreamProgress]
-    ) -> dict[str, Link | None]:
+    ) -> dict[str, SubscriptionLink | None]:
         """Return the links that acknowledge all of ``work``. A cursor that is already further ahead is unchanged."""
-        links: dict[str, Link | None] = {}
+        links: dict[str, SubscriptionLink | None] = {}
         for progress in work:
             path, completed = progress.path, progress.link
-            link = subscription.links.get(path) or Link(0, 0)
+            link = subscription.links.get(path) or SubscriptionLink(0, 0)
             if not self.index.covers(subscription, path):
                 continue  # The stream was unlinked in the meantime.
             # A stream on another shard may be unreachable by now. If it was deleted, its cursor is harmless.
@@ -547,11 +551,11 @@ def _append_command(log_path: str, change: Change, offset: Offset, write_id: str
     return Append(log_path, JSON, encode(change), False, None, None, offset, is_quota_exempt=not is_growth)
 
 
-def _link_at_tail(stream: StreamState | None, *, explicit: bool) -> Link:
-    return stream.link_at(stream.tail, explicit=explicit) if stream is not None else Link(0, 0, explicit)
+def _link_at_tail(stream: StreamState | None, *, explicit: bool) -> SubscriptionLink:
+    return stream.link_at(stream.tail, explicit=explicit) if stream is not None else SubscriptionLink(0, 0, explicit)
 
 
-def _has_unacked_data(stream: StreamState | None, link: Link | None) -> bool:
+def _has_unacked_data(stream: StreamState | None, link: SubscriptionLink | None) -> bool:
     return stream is not None and stream.acked_position(link) < stream.tail
 
 
@@ -559,10 +563,10 @@ def _get_progress(subscription: IndexedSubscription, path: str, stream: StreamSt
     link = subscription.links.get(path)
     explicit = link is not None and link.explicit
     if stream is None:
-        return StreamProgress(path, explicit, NEVER_ACKED, "", Link(0, 0, explicit))
+        return StreamProgress(path, explicit, NEVER_ACKED, "", SubscriptionLink(0, 0, explicit))
     acked, tail = stream.acked_position(link), stream.offset_at(stream.tail)
     offset = str(stream.offset_at(acked)) if acked else NEVER_ACKED
-    completed = Link(stream.id, stream.tail, explicit, tail.generation)
+    completed = SubscriptionLink(stream.id, stream.tail, explicit, tail.generation)
     return StreamProgress(path, explicit, offset, str(tail), completed, stream.tail - acked)
 
 

@@ -141,8 +141,8 @@ def _decode_spec(spec: pb.SubscriptionSpec) -> types.SubscriptionSpec:
     )
 
 
-def _decode_lease(lease: pb.LeaseRef) -> types.LeaseRef:
-    return types.LeaseRef(lease.subscription_id, lease.wake_id, lease.generation, lease.token)
+def _decode_lease(lease: pb.SubscriptionLeaseRef) -> types.SubscriptionLeaseRef:
+    return types.SubscriptionLeaseRef(lease.subscription_id, lease.wake_id, lease.generation, lease.token)
 
 
 def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:

@@ -175,14 +175,14 @@ class Keyring:
             await self._append(SIGNING_KEY_STREAM, [StoredKey(self._random_bytes(32), self._now_ms())], tail)
             keys, _ = await self._read(SIGNING_KEY_STREAM)
             if not keys:
-                raise Unavailable("failed to read the cluster's webhook signing keys")
+                raise Unavailable("failed to read the deployment's webhook signing keys")
         if self._copy_path is not None:
             copied, _ = await self._read(self._copy_path, linearizable=False)
             if missing := [key.stored for key in keys if key not in copied]:
                 await self._append(self._copy_path, missing, None)
                 copied, _ = await self._read(self._copy_path)
                 if any(key not in copied for key in keys):
-                    raise Unavailable("failed to copy the cluster's webhook signing keys to this shard")
+                    raise Unavailable("failed to copy the deployment's webhook signing keys to this shard")
         self._keys = keys
         self._has_keys.set()
 

@@ -49,7 +49,7 @@ class MergePool:
             await process.aclose()
 
     async def _call(self, kind: bytes, updates: bytes) -> bytes:
-        async with self._queue.slot(len(updates)):
+        async with self._queue.permit(len(updates)):
             return await self._processes[size_class(len(updates))].call(encode_message(kind, updates))
 
 

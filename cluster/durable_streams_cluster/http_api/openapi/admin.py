@@ -94,7 +94,7 @@ _TRANSFER: Schema = {
     **record(
         {},
         to=explain(nullable(STRING), "The voter that should lead. The default is the most up-to-date one."),
-        shard=explain(nullable(integer()), "The ID of the shard. Required if the cluster has several."),
+        shard=explain(nullable(integer()), "The ID of the shard. Required if the deployment has several."),
     ),
     "additionalProperties": False,
     "examples": [{"to": "n2"}],

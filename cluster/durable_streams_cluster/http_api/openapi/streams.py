@@ -392,7 +392,7 @@ _LISTED_STREAM = record(
     forkedFrom=explain(STRING, "The path of a fork's source, if the caller may list it."),
     forkOffset=explain(OFFSET, "The offset at which a fork's inherited data ends."),
     forkCount=explain(integer(), "The number of direct forks, unless it is 0."),
-    shard=explain(integer(), "The shard that stores the stream, if the cluster has several."),
+    shard=explain(integer(), "The shard that stores the stream, if the deployment has several."),
 )
 _LISTING = record(
     {"streams": array(_LISTED_STREAM)},

@@ -26,7 +26,7 @@
 {{- with or (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name)) -}}
 {{- $current := dig "metadata" "labels" "durable-streams/shard-count" "1" . | int -}}
 {{- if ne $current (int $.Values.shards) -}}
-{{- fail (printf "cannot change shards from %d to %d: the shard count is fixed when the cluster is created, and %s %s already exists. Set shards=%d. For another count, install a new release and copy the streams to it. To start from scratch, first uninstall this release and delete its claims" $current (int $.Values.shards) .kind .metadata.name $current) -}}
+{{- fail (printf "cannot change shards from %d to %d: the shard count is fixed when the deployment is created, and %s %s already exists. Set shards=%d. For another count, install a new release and copy the streams to it. To start from scratch, first uninstall this release and delete its claims" $current (int $.Values.shards) .kind .metadata.name $current) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

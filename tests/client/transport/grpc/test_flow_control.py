@@ -12,7 +12,7 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 
 
 async def test_receiving_data_triggers_no_ping() -> None:
-    """Regression: on a narrow link, the ping that sizes the window timed out and closed a healthy connection."""
+    """Regression: on a slow network, the ping that sizes the window timed out and closed a healthy connection."""
     events: list[Event] = []
     connections: list[asyncio.Transport] = []
     page = pb.Page(up_to_date=True).SerializeToString()

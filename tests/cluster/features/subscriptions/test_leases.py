@@ -8,7 +8,7 @@ from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL
 from durable_streams_cluster.features.subscriptions import leases
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
-from durable_streams_cluster.features.subscriptions.leases import Lease, Wake
+from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease, Wake
 
 TTL_MS = 1000
 
@@ -21,12 +21,12 @@ def capture_error(call: object) -> SubscriptionError:
 
 
 def test_wake_lifecycle() -> None:
-    lease = leases.start_wake(Lease(), "w1", 10)
-    assert lease == Lease(1, Wake("w1", 10))
+    lease = leases.start_wake(SubscriptionLease(), "w1", 10)
+    assert lease == SubscriptionLease(1, Wake("w1", 10))
     lease = leases.claim(
         lease, "Ada", "w2", 20, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
     )
-    assert lease == Lease(1, Wake("w1", 20 + TTL_MS, "Ada", claimant=ANONYMOUS_CREDENTIAL)), (
+    assert lease == SubscriptionLease(1, Wake("w1", 20 + TTL_MS, "Ada", claimant=ANONYMOUS_CREDENTIAL)), (
         "the claim takes the existing wake"
     )
     error = capture_error(
@@ -43,14 +43,14 @@ def test_wake_lifecycle() -> None:
     lease = leases.claim(
         lease, "Grace", "w2", 600, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
     )
-    assert lease == Lease(2, Wake("w2", 600 + TTL_MS, "Grace", claimant=ANONYMOUS_CREDENTIAL)), (
+    assert lease == SubscriptionLease(2, Wake("w2", 600 + TTL_MS, "Grace", claimant=ANONYMOUS_CREDENTIAL)), (
         "a claim starts a wake if there is none"
     )
 
 
 def test_claim_after_expiry_fences_previous_holder() -> None:
     lease = leases.claim(
-        Lease(), "Ada", "w1", 0, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
+        SubscriptionLease(), "Ada", "w1", 0, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
     )
     assert (
         capture_error(
@@ -71,21 +71,28 @@ def test_claim_after_expiry_fences_previous_holder() -> None:
     lease = leases.claim(
         lease, "Grace", "w2", TTL_MS, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
     )
-    assert lease == Lease(2, Wake("w2", 2 * TTL_MS, "Grace", claimant=ANONYMOUS_CREDENTIAL))
+    assert lease == SubscriptionLease(2, Wake("w2", 2 * TTL_MS, "Grace", claimant=ANONYMOUS_CREDENTIAL))
     assert capture_error(lambda: leases.check_not_fenced(lease, 1, "w1")).code == "FENCED"
     assert capture_error(lambda: leases.check_not_fenced(lease, 2, "w1")).code == "FENCED"
 
 
 def test_claim_is_idempotent() -> None:
     lease = leases.claim(
-        Lease(), "Ada", "w1", 0, TTL_MS, has_pending=True, idempotency_key="one", claimant=ANONYMOUS_CREDENTIAL
+        SubscriptionLease(),
+        "Ada",
+        "w1",
+        0,
+        TTL_MS,
+        has_pending=True,
+        idempotency_key="one",
+        claimant=ANONYMOUS_CREDENTIAL,
     )
     retried = leases.claim(
         lease, "Ada", "w2", 5, TTL_MS, has_pending=True, idempotency_key="one", claimant=ANONYMOUS_CREDENTIAL
     )
-    assert retried == Lease(1, Wake("w1", 5 + TTL_MS, "Ada", claim_key="one", claimant=ANONYMOUS_CREDENTIAL)), (
-        "a retried claim gets a full TTL"
-    )
+    assert retried == SubscriptionLease(
+        1, Wake("w1", 5 + TTL_MS, "Ada", claim_key="one", claimant=ANONYMOUS_CREDENTIAL)
+    ), "a retried claim gets a full TTL"
     assert (
         capture_error(
             lambda: leases.claim(
@@ -100,7 +107,14 @@ def test_rejects_claim_without_pending_work() -> None:
     assert (
         capture_error(
             lambda: leases.claim(
-                Lease(), "Ada", "w1", 0, TTL_MS, has_pending=False, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
+                SubscriptionLease(),
+                "Ada",
+                "w1",
+                0,
+                TTL_MS,
+                has_pending=False,
+                idempotency_key="",
+                claimant=ANONYMOUS_CREDENTIAL,
             )
         ).code
         == "NO_PENDING_WORK"
@@ -109,7 +123,7 @@ def test_rejects_claim_without_pending_work() -> None:
 
 @given(st.floats(0, 1))
 def test_retry_delay_grows_exponentially(random_fraction: float) -> None:
-    lease, delays_ms, now_ms = leases.start_wake(Lease(), "w1", 0), [], 0
+    lease, delays_ms, now_ms = leases.start_wake(SubscriptionLease(), "w1", 0), [], 0
     for _ in range(9):
         lease = leases.schedule_retry(lease, DeliveryFailure("refused", now_ms), now_ms, random_fraction)
         assert lease.wake is not None
@@ -127,7 +141,7 @@ def test_retry_delay_grows_exponentially(random_fraction: float) -> None:
 
 
 def test_redelivery_delay_doubles_up_to_limit() -> None:
-    lease, delays_ms = leases.start_wake(Lease(), "w1", 0), []
+    lease, delays_ms = leases.start_wake(SubscriptionLease(), "w1", 0), []
     for _ in range(7):
         assert lease.wake is not None
         delays_ms.append(leases.redelivery_delay_ms(lease.wake, 30_000))

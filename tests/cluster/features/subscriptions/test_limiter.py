@@ -1,4 +1,4 @@
-"""Tests that the concurrency limiter isolates keys, is fair, and does not leak slots."""
+"""Tests that the concurrency limiter isolates keys, is fair, and does not leak permits."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ BUSY_HOST, IDLE_HOST = KeyLimit("host", "busy", 2), KeyLimit("host", "free", 2)
 
 
 class Holders:
-    """Named tasks that acquire slots and hold them until the test releases them."""
+    """Named tasks that acquire permits and hold them until the test releases them."""
 
     def __init__(self, limit: int) -> None:
         self.limiter = ConcurrencyLimiter(limit)
@@ -51,7 +51,7 @@ async def test_waiting_for_owner_limit_does_not_block_host() -> None:
     assert list(holders.admitted) == ["b1", "a4"]
 
 
-async def test_global_slots_are_granted_round_robin() -> None:
+async def test_global_permits_are_granted_round_robin() -> None:
     holders = Holders(1)
     await holders.acquire("first")
     for name, key_limit in (("a1", OWNER_A), ("a2", OWNER_A), ("a3", OWNER_A), ("b1", OWNER_B)):
@@ -67,7 +67,7 @@ async def test_global_slots_are_granted_round_robin() -> None:
 
 
 @pytest.mark.parametrize("is_granted_first", [False, True])
-async def test_cancelled_waiter_does_not_leak_slot(*, is_granted_first: bool) -> None:
+async def test_cancelled_waiter_does_not_leak_permit(*, is_granted_first: bool) -> None:
     holders = Holders(1)
     holders.limiter._grant((OWNER_A,))
     for name in ("cancelled", "next"):
@@ -84,7 +84,7 @@ async def test_cancelled_waiter_does_not_leak_slot(*, is_granted_first: bool) ->
     assert holders.limiter._in_use == 0
 
 
-async def test_half_of_the_slots_is_reserved_for_light_users() -> None:
+async def test_half_of_the_permits_is_reserved_for_light_users() -> None:
     holders = Holders(10)
     for number in range(10):
         await holders.acquire(f"slow{number}", KeyLimit("owner", "slow", 10))

@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 
 from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.auth.credential_ref import CredentialRef
-from durable_streams_cluster.features.subscriptions.leases import Lease, Wake
+from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease, Wake
 from durable_streams_cluster.features.subscriptions.model import (
     CanonicalSpec,
     Change,
     Definition,
-    Link,
     StreamState,
     Subscription,
+    SubscriptionLink,
     decode,
     encode,
     snapshot_records,
@@ -28,8 +28,12 @@ DEFINITION = Definition(
     "http://here/v1/stream",
     CredentialRef("token a", "f"),
 )
-LINKS = st.dictionaries(st.sampled_from("abc"), st.none() | st.builds(Link, st.integers(0, 3), st.integers(0, 99)))
-LEASES = st.none() | st.builds(Lease, st.integers(1, 9), st.none() | st.builds(Wake, st.just("w"), st.integers(0, 9)))
+LINKS = st.dictionaries(
+    st.sampled_from("abc"), st.none() | st.builds(SubscriptionLink, st.integers(0, 3), st.integers(0, 99))
+)
+LEASES = st.none() | st.builds(
+    SubscriptionLease, st.integers(1, 9), st.none() | st.builds(Wake, st.just("w"), st.integers(0, 9))
+)
 CHANGES = st.lists(st.builds(Change, lease=LEASES, links=LINKS), max_size=9)
 
 
@@ -60,13 +64,13 @@ def test_snapshot_can_replace_log_prefix(changes: list[Change], data: st.DataObj
 
 
 def test_large_snapshot_is_split_with_definition_last() -> None:
-    links = {f"a/{number}": Link(number, 0) for number in range(5_000)}
-    changes = list(snapshot_records(DEFINITION, Lease(3), links, write_id="me"))
+    links = {f"a/{number}": SubscriptionLink(number, 0) for number in range(5_000)}
+    changes = list(snapshot_records(DEFINITION, SubscriptionLease(3), links, write_id="me"))
     assert len(changes) == 3
     assert all(change.write_id == "me" for change in changes)
     assert replay(changes[:2]).definition is None
-    assert state(changes) == (DEFINITION, Lease(3), links)
-    assert state([Change(links={"old": Link(1, 1)}), *changes]) == (DEFINITION, Lease(3), links)
+    assert state(changes) == (DEFINITION, SubscriptionLease(3), links)
+    assert state([Change(links={"old": SubscriptionLink(1, 1)}), *changes]) == (DEFINITION, SubscriptionLease(3), links)
 
 
 def test_stored_format_is_stable() -> None:
@@ -74,8 +78,8 @@ def test_stored_format_is_stable() -> None:
     change = Change(
         True,
         DEFINITION,
-        Lease(2, Wake("w", 7, "Ada", 1), DeliveryFailure("no", 6)),
-        {"a/b": Link(3, 4, True, 8), "c": None},
+        SubscriptionLease(2, Wake("w", 7, "Ada", 1), DeliveryFailure("no", 6)),
+        {"a/b": SubscriptionLink(3, 4, True, 8), "c": None},
         "me",
     )
     text = (
@@ -103,7 +107,7 @@ def test_cursor_covers_no_data_of_a_later_generation(
     tail: int, generations: list[tuple[int, int]], expected: int
 ) -> None:
     stream = StreamState(7, 0, tail, 0, tuple(Generation(*generation) for generation in generations), False)
-    assert stream.acked_position(Link(7, 50, generation=5)) == expected
+    assert stream.acked_position(SubscriptionLink(7, 50, generation=5)) == expected
 
 
 def test_rejects_invalid_record() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from durable_streams_client.errors import NoWorkError, UnavailableError
 from durable_streams_client.subscriptions.worker import Worker, WorkItem
-from durable_streams_client.types import NOW, CallOptions, LeaseGrant, LeaseRef, Page, StreamAck
+from durable_streams_client.types import NOW, CallOptions, Page, StreamAck, SubscriptionLeaseGrant, SubscriptionLeaseRef
 from durable_streams_cluster.api import interface
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.common.errors import Unavailable
@@ -35,10 +35,12 @@ class DirectTransport:
     def shard_of(self, path: str) -> int:
         return 0
 
-    async def claim(self, name: str, worker: str, options: CallOptions) -> LeaseGrant:
+    async def claim(self, name: str, worker: str, options: CallOptions) -> SubscriptionLeaseGrant:
         return await _call(self._node.api.claim(name, worker, PRINCIPAL, options.idempotency_key), options.timeout_s)
 
-    async def ack(self, lease: LeaseRef, acks: Sequence[StreamAck], options: CallOptions, *, done: bool) -> bool:
+    async def ack(
+        self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], options: CallOptions, *, done: bool
+    ) -> bool:
         return await _call(self._node.api.ack(lease, acks, options.idempotency_key, done=done), options.timeout_s)
 
     async def read(self, path: str, offset: str, *_: Any) -> Page:

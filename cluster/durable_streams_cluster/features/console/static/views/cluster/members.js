@@ -26,7 +26,7 @@ const COLUMNS = [
 
 /**
  * Create the card. `update` takes an entry of `shards` and its `nodes`.
- * @param {?number} shardId Null if the cluster has one shard.
+ * @param {?number} shardId Null if the deployment has one shard.
  * @returns {{element: HTMLElement, update: (shard: object, nodes: object[]) => void}}
  */
 export function membersCard(shardId) {

@@ -1,4 +1,4 @@
-/** The overview table of a cluster with several shards. */
+/** The overview table of a deployment with several shards. */
 
 import { card } from "../../components/page.js";
 import { table } from "../../components/table.js";

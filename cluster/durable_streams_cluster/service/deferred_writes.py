@@ -9,19 +9,19 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams.commands import WriteCommand
 
 
-class HeldWrites:
-    """Holder of writes, which passes on those to the same path in arrival order.
+class DeferredWrites:
+    """Queue of deferred writes, which passes on those to the same path in arrival order.
 
-    A held write counts against the admission limits. While a path is in ``last_by_path``, the caller must hold every
-    further write to it.
+    A deferred write counts against the admission limits. While a path is in ``last_by_path``, the caller must defer
+    every further write to it.
     """
 
     def __init__(self, group: GroupHandle) -> None:
         self._group = group
         self.last_by_path: dict[str, asyncio.Task[None]] = {}
-        """For each path with held writes, the task of the most recent one."""
+        """For each path with deferred writes, the task of the most recent one."""
 
-    def hold(
+    def defer(
         self,
         command: WriteCommand,
         size: int,
