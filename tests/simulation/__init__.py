@@ -1,7 +1,7 @@
 """Deterministic simulation of a cluster in one process, with virtual time and seeded fault injection.
 
-The nodes run production code: ``Replica``, ``Driver``, ``ExpiryManager``, ``LocalStreamService``, ``BackgroundTasks``,
-``HttpApp``, ``PeerEndpoint`` and ``MembershipManager``. Only their environment is simulated:
+The nodes run the production wiring, ``server.core.NodeCore`` and ``server.services.NodeServices``, with all features
+and with the real startup and drain. Only their environment is simulated:
 
 * ``loop``: processes that can be killed or paused, and whose clocks drift.
 * ``disk``: slow, stalled and failing fsyncs, corrupt values, and power loss, which keeps the synced writes and a prefix
@@ -28,6 +28,9 @@ must converge.
 ``tests.support.history`` checks the responses that clients received, as it does for tests of real processes.
 ``sdk_workload`` runs the SDK's gRPC writer with lost replies and recreated paths. ``lease_workload`` checks that a
 writer lease expires exactly once if its writer dies, and never while it is renewed.
+
+``access`` enables authentication in two thirds of the seeds, and admits each client's request with the node's own
+checks. ``rejected_workload`` checks that nodes refuse appends without permission or with invalid events.
 
 ``cluster`` is one Raft group, and ``world`` runs the phases. ``sharding`` runs several groups as shards.
 

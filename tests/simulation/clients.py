@@ -5,18 +5,19 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from durable_streams_cluster.api.interface import BadOffset, OffsetGone, OffsetSentinel, Page, StreamService
-from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
+from durable_streams_cluster.api.interface import BadOffset, OffsetGone, OffsetSentinel, Page
+from durable_streams_cluster.common.errors import ClusterError, Forbidden, OutcomeUnknown, Unauthenticated
 from durable_streams_cluster.streams import outcomes
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, Producer
 from durable_streams_cluster.streams.offsets import Offset, parse
+from tests.simulation.access import CLIENT_TOKEN, AuthorizedStreams
 from tests.simulation.node import BrokenConnection, NodeProcess
 from tests.support.history.records import START, Op, line
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-StreamCall = Callable[[StreamService], Awaitable[Any]]
+StreamCall = Callable[[AuthorizedStreams], Awaitable[Any]]
 TEXT = "text/plain"
 PLAIN_PATHS = tuple(f"s{number}" for number in range(5))
 RECREATED_PATHS = ("again0", "again1")
@@ -41,6 +42,7 @@ REJECTION_REASONS: dict[type, str] = {
 class Client:
     """A client that performs random operations in sequence, mostly through one preferred node."""
 
+    token = CLIENT_TOKEN
     pipeline_gaps_s: tuple[float, ...] = (1e-6, 0.003, 0.02)
     """The possible intervals between the batches of a pipeline."""
 
@@ -89,10 +91,13 @@ class Client:
         if process is None:
             raise ConnectionRefusedError
         response_delay_s = self.random.uniform(0.0001, 0.001)
-        response = process.request(lambda: call(process.router), 0.0003 + delay_s, response_delay_s)
+        response = process.request(lambda: call(process.connect(self.token)), 0.0003 + delay_s, response_delay_s)
         timer = self.world.loop.call_later(self.timeout_s, _time_out, response)
         try:
             return await response
+        except (Unauthenticated, Forbidden) as error:
+            self.world.violations.append(f"{process.node.name} refused the token of {self.name}: {error}")
+            raise
         finally:
             timer.cancel()
 

@@ -115,9 +115,13 @@ class FaultInjector:
 
     def isolate(self, nodes: list[Node]) -> Callable[[], None]:
         """Cut all links of these nodes, including those between them. Return a function that restores the links."""
-        network, names = self.cluster.network, [node.name for node in self.cluster.nodes]
+        names = [node.name for node in self.cluster.nodes]
         isolated = {node.name for node in nodes}
-        links = [(a, b) for a in names for b in names if a != b and isolated & {a, b}]
+        return self.cut([(a, b) for a in names for b in names if a != b and isolated & {a, b}])
+
+    def cut(self, links: list[Link]) -> Callable[[], None]:
+        """Block the links, and return a function that restores them."""
+        network = self.cluster.network
         for link in links:
             network.block(link, silent=self.silent)
         return self.register_undo(lambda: [network.unblock(link, silent=self.silent) for link in links] and None)
@@ -174,7 +178,11 @@ async def power_cut_all_nodes(faults: FaultInjector) -> None:
 
 @fault(3)
 async def terminate(faults: FaultInjector) -> None:
-    """Stop a process with SIGTERM and restart it. A leader transfers leadership with many batches in flight."""
+    """Stop a process with SIGTERM and restart it.
+
+    A leader transfers leadership with many batches in flight. Sometimes the node stops hearing from its peers, so that
+    its requests outlast the drain timeout.
+    """
     node = faults.pick_node()
     process = node.process
     if process is None or process.paused or not process.is_serving:
@@ -184,8 +192,11 @@ async def terminate(faults: FaultInjector) -> None:
         await asyncio.sleep(faults.random.uniform(0.0, 0.1))
         if node.process is not process:
             return
+    is_cut_off = node.random.random() < 0.5
+    restore_links = faults.cut([(other.name, node.name) for other in faults.others(node) if is_cut_off])
     with contextlib.suppress(BrokenConnection):
         await asyncio.shield(process.terminate())
+    restore_links()
     if node.process is process:
         faults.cluster.crash(node)
         await faults.undo_after(faults.random.uniform(0.05, 1), lambda: faults.cluster.start(node))

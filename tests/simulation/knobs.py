@@ -16,7 +16,7 @@ from durable_streams_cluster.transport import codec
 
 STATE_STREAM = "rows"
 """Path of the State Protocol stream."""
-POLICIES = Policies({STATE_STREAM: Policy(compact_state=600)})
+POLICIES = Policies({STATE_STREAM: Policy(compact_state=600, validate_state_events=True)})
 YJS_COMPACTION_BYTES = 300
 """Size of a Yjs document's updates, in bytes, that triggers compaction."""
 LARGE_ENTRY_BYTES = 1_300

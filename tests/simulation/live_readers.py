@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.streams.offsets import parse
+from durable_streams_proto.v1 import streams_pb2 as pb
+from tests.simulation.access import READER_TOKEN
 from tests.simulation.node import BrokenConnection, NodeProcess
 from tests.support.history.records import START, Op
 
@@ -47,6 +49,7 @@ class LiveReader:
 
     async def follow(self, process: NodeProcess) -> None:
         """Follow the stream in the node's process as the live read handler does: watch, read, wait."""
+        await process.connect(READER_TOKEN).admit(pb.FollowStart(path=self.path))
         streams = process.router
         is_local = process.node.cluster is self.world.cluster_of(self.path)
         deadline_s = self.world.loop.now_s + CONNECTION_S
@@ -87,7 +90,8 @@ class LiveReader:
                 buffer.extend(message["body"])
                 self._parse_events(buffer)
 
-        await process.http({**scope, "headers": [], "client": (self.name, 1)}, receive, send)
+        headers = [(b"authorization", f"Bearer {READER_TOKEN}".encode())]
+        await process.http({**scope, "headers": headers, "client": (self.name, 1)}, receive, send)
 
     def _parse_events(self, buffer: bytearray) -> None:
         data = b""

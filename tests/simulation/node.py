@@ -6,9 +6,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
+from unittest.mock import AsyncMock
 
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls
+from durable_streams_cluster.auth.authenticator import Authenticator
+from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.write_once import WriteOnce
@@ -46,6 +49,7 @@ from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.cluster.features.yjs.inline_merger import InlineMerger
+from tests.simulation.access import AuthorizedStreams
 from tests.simulation.disk import NodeDisk, SimDisk
 from tests.simulation.knobs import POLICIES, YJS_COMPACTION_BYTES
 from tests.simulation.loop import context_of
@@ -179,7 +183,7 @@ class NodeProcess:
                 create_disk=SimDisk,  # type: ignore[arg-type]
                 features=[self._simulate(feature) for feature in FEATURES],
             ),
-            authenticator=None,
+            authenticator=self._build_authenticator(),
             metrics=self.metrics,
             readiness=Readiness({}),
             create_peers=self._create_endpoint,
@@ -210,6 +214,11 @@ class NodeProcess:
             initial_cluster=tuple(Member(name, parse_address(address)) for name, address in node.initial.items()),
             join=tuple(map(parse_address, node.join)),
         )
+
+    def _build_authenticator(self) -> Authenticator | None:
+        policy = self.node.world.access_policy
+        no_keys = JwksCache(AsyncMock(), self.clock)  # The policy has only static tokens.
+        return Authenticator(policy, no_keys, self.clock, Supervisor(self.metrics)) if policy is not None else None
 
     def _create_endpoint(self, manager: WriteOnce[MembershipManager]) -> PeerEndpoint:
         node = self.node
@@ -300,6 +309,7 @@ class NodeProcess:
     def terminate(self) -> "asyncio.Future[None]":
         """Send SIGTERM to a serving process. The returned future is done when the process may exit, or has died."""
         if self._exit is None:
+            self.node.world.log_event(self.node.name, "SIGTERM")
             self._exit = self.request(self._stop_in_time, 0.0, 0.0)
         return self._exit
 
@@ -383,6 +393,10 @@ class NodeProcess:
             self.node.world.violations.append(f"task {name} failed on {self.node.name}: {error!r}")
 
     # ------------------------------------------------------------------------------------------------------ requests
+
+    def connect(self, token: str) -> AuthorizedStreams:
+        """Return the streams of all shards, for a client with this token."""
+        return AuthorizedStreams(self.core, self.router, token)
 
     def request(
         self, call: Callable[[], Awaitable[Any]], request_delay_s: float, response_delay_s: float

@@ -34,6 +34,7 @@ REQUIRED_COVERAGE = (
     *("wiped disk", "corrupt disk", "corruption detected", "store repaired", "cluster upgraded", "node downgraded"),
     *("state stream compacted", "state read restarted", "tombstones dropped", "Yjs document compacted"),
     *("wake claimed", "ack rejected", "worker crashed", "webhook failed", "subscription log compacted"),
+    *("rejected: invalid event", "rejected: unknown token", "rejected: missing scope", "access policy reloaded"),
     *("request rejected", "unknown outcome", "stream expired", "duplicate proposal", "live read reconnected"),
 )
 """Events that must each occur in a minimum share of the seeds, to prove that the simulation exercises them."""
@@ -42,6 +43,7 @@ REQUIRED_SHARDED_COVERAGE = (
     *(f"crash after {step}" for step in ForkStep),
     *("leader change", "snapshot installed", "node removed", "unknown outcome", "live read reconnected"),
     *("fork across shards", "fork of a fork across shards", "stale fork offset rejected"),
+    *("graceful stop", "rejected: missing scope"),
     *("streams listed", "request misrouted", "wake claimed", "ack rejected"),
     *("backup completed", "backup restored", "checkpoint discarded"),
     *("backup coordinator crashed", "crash after backup step"),

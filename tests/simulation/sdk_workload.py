@@ -1,6 +1,6 @@
 """SDK workload: a write whose reply is lost must not take effect again after another client has undone it.
 
-The SDK's ``Writer`` runs unchanged on a simulated ``Write`` RPC, which uses the server's codec.
+The SDK's ``Writer`` runs unchanged against the node's handler of the ``Write`` RPC.
 """
 
 import asyncio
@@ -19,14 +19,12 @@ from durable_streams_client.transport.grpc.routing import Routes
 from durable_streams_client.transport.grpc.writer import LAST_STREAM_ID_KEY, MAX_APPEND_BYTES_KEY, Writer
 from durable_streams_client.types import AppendRequest, CreateRequest, DeleteRequest, ProducerBatch
 from durable_streams_cluster.api.interface import StreamInfo
-from durable_streams_cluster.common.errors import ClusterError
-from durable_streams_cluster.grpc_api import codec
-from durable_streams_cluster.grpc_api.errors import encode_cluster_error
+from durable_streams_cluster.grpc_api.auth import allow_any_principal
 from durable_streams_cluster.streams.commands import Create, Delete
-from durable_streams_cluster.streams.outcomes import Outcome
 from durable_streams_proto.v1 import streams_pb2 as pb
+from tests.simulation.access import CLIENT_TOKEN
 from tests.simulation.clients import TEXT, Client
-from tests.simulation.node import LIMITS, BrokenConnection, NodeProcess
+from tests.simulation.node import BrokenConnection, NodeProcess
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -62,53 +60,53 @@ class SimWriteCall:
     def __init__(self, process: NodeProcess | None, *, drops_replies: bool) -> None:
         self._process = process
         self.drops_replies = drops_replies
-        self._responses: asyncio.Queue[pb.WriteResponseBatch | None] = asyncio.Queue()
+        self._has_dropped_reply = False
+        self._requests: asyncio.Queue[pb.WriteRequestBatch | None] = asyncio.Queue()
+        self._responses: asyncio.Queue[pb.WriteResponseBatch | AioRpcError | None] = asyncio.Queue()
+        """None is the clean end of the call."""
 
     async def initial_metadata(self) -> Metadata:
-        if self._process is None:
+        process = self._process
+        if process is None or (handlers := process.core.grpc_handlers).draining:
             raise _connection_error()
+        process.request(partial(self._serve, process), 0.0, 2 * LATENCY_S).add_done_callback(self._on_end)
         return Metadata(
-            (MAX_APPEND_BYTES_KEY, str(LIMITS.max_append_bytes)),
-            (LAST_STREAM_ID_KEY, str(self._process.streams.last_stream_id(""))),
+            (MAX_APPEND_BYTES_KEY, str(handlers.max_append_bytes)),
+            (LAST_STREAM_ID_KEY, ",".join(map(str, handlers.last_stream_ids))),
         )
 
+    async def _serve(self, process: NodeProcess) -> None:
+        async def send(batch: pb.WriteResponseBatch) -> None:
+            world = process.node.world
+            world.loop.call_later(LATENCY_S, self._on_reply, batch, context=world.external_context)
+
+        caller = process.connect(CLIENT_TOKEN).caller
+        await caller.admit(allow_any_principal, requests=0)
+        await process.core.grpc_handlers.write(caller, self._requests.get, send)
+
     async def write(self, batch: pb.WriteRequestBatch) -> None:
-        assert self._process is not None
-        for request in batch.requests:
-            reply = self._process.request(partial(_serve, self._process, request), LATENCY_S, LATENCY_S)
-            reply.add_done_callback(self._on_reply)
+        asyncio.get_running_loop().call_later(LATENCY_S, self._requests.put_nowait, batch)
 
-    def _on_reply(self, reply: "asyncio.Future[pb.WriteResponseBatch]") -> None:
-        if isinstance(reply.exception(), BrokenConnection):
-            self.cancel()
-        elif not self.drops_replies or reply.result().responses[0].HasField("error"):
-            self._responses.put_nowait(reply.result())
+    def _on_reply(self, batch: pb.WriteResponseBatch) -> None:
+        if self.drops_replies and any(not response.HasField("error") for response in batch.responses):
+            self._has_dropped_reply = True
+        else:
+            self._responses.put_nowait(batch)
 
-    async def read(self) -> pb.WriteResponseBatch:
+    def _on_end(self, served: "asyncio.Future[None]") -> None:
+        # A clean end tells the client that every unanswered request was not applied.
+        is_broken = isinstance(served.exception(), BrokenConnection) or self._has_dropped_reply
+        self._responses.put_nowait(_connection_error() if is_broken else served.result())
+
+    async def read(self) -> pb.WriteResponseBatch | None:
         batch = await self._responses.get()
-        if batch is None:
-            raise _connection_error()
+        if isinstance(batch, AioRpcError):
+            raise batch
         return batch
 
     def cancel(self) -> None:
-        self._responses.put_nowait(None)
-
-
-async def _serve(process: NodeProcess, request: pb.WriteRequest) -> pb.WriteResponseBatch:
-    streams, kind = process.streams, request.WhichOneof("operation")
-    try:
-        if kind == "append":
-            future = streams.submit(codec.decode_append(request.append, LIMITS))
-        elif kind == "create":
-            future = streams.submit(codec.decode_create(request.create, None, None, None, LIMITS))
-        else:
-            future = streams.submit(Delete(request.delete.path))
-        result: Outcome | pb.Error = await future
-    except ClusterError as error:
-        result = encode_cluster_error(error)
-    batch = codec.encode_write_responses([(request.request_id, result)])
-    batch.last_stream_id = streams.last_stream_id("")
-    return batch
+        self._responses.put_nowait(_connection_error())
+        asyncio.get_running_loop().call_later(2 * LATENCY_S, self._requests.put_nowait, None)
 
 
 def _connection_error() -> AioRpcError:

@@ -3,15 +3,16 @@
 import asyncio
 import json
 from collections import Counter
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
-from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
+from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookError, WebhookResponse
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX
-from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.routes import Operation, RoutedRequest, RouteMatch
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import parse
@@ -89,10 +90,10 @@ class SubscriptionWorkload(Client):
         self, operation: Operation, name: str, body: object = None, token: str = ""
     ) -> tuple[int, Document]:
         """Send a subscription request, retrying until it gets a response. Return the status and the JSON body."""
-        request = RoutedRequest(
+        request = partial(
+            RoutedRequest,
             route=RouteMatch(operation, name),
             body=json.dumps(body).encode() if body is not None else b"",
-            principal=OnBehalfOf(UNRESTRICTED_PRINCIPAL.scopes.texts, None),
             worker_token=token,
             base_url="http://node.test/v1/stream",
             idempotency_key=self.random.randbytes(6).hex(),
@@ -111,12 +112,15 @@ class SubscriptionWorkload(Client):
                 self.was_retried = was_retried
                 return status, json.loads(response) if response else {}
 
-    async def _send_control(self, process: "NodeProcess | None", request: RoutedRequest) -> tuple[int, bytes]:
+    async def _send_control(self, process: "NodeProcess | None", request: partial[RoutedRequest]) -> tuple[int, bytes]:
         if process is None:
             raise ConnectionRefusedError
-        future = process.request(
-            lambda: process.subscriptions.handle(request), 0.0003, self.random.uniform(0.0001, 0.001)
-        )
+
+        async def serve() -> tuple[int, bytes]:
+            principal = await process.connect(self.token).caller.admit(Principal.check_subscriber)
+            return await process.subscriptions.handle(request(principal=delegate(principal)))
+
+        future = process.request(serve, 0.0003, self.random.uniform(0.0001, 0.001))
         timer = self.world.loop.call_later(self.timeout_s, _time_out, future)
         try:
             response: tuple[int, bytes] = await future

@@ -11,6 +11,7 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import RaftConfig
 from durable_streams_cluster.streams.commands import Append, Create
+from tests.simulation.access import ACCESS_POLICIES
 from tests.simulation.clients import (
     CLOSABLE_PATHS,
     PLAIN_PATHS,
@@ -30,6 +31,7 @@ from tests.simulation.live_readers import LiveReader
 from tests.simulation.loop import VirtualLoop, context_of
 from tests.simulation.network import LinkConditions, Network
 from tests.simulation.node import NEXT_LEVEL, Node, NodeProcess
+from tests.simulation.rejected_workload import RejectedWorkload
 from tests.simulation.sdk_workload import SdkWorkload
 from tests.simulation.state_workload import StateWorkload
 from tests.simulation.subscription_workload import SubscriptionWorkload
@@ -78,6 +80,8 @@ class World:
         self.network = Network(loop, Random(random.getrandbits(62)), LinkConditions(random, lossy=lossy))
         self.drift = random.choice((0.0, 0.0005, 0.02))
         self.flush_bytes = random.choice((20_000, 10**9))
+        self.access_policy = Random(f"access {seed}").choice(ACCESS_POLICIES)
+        """The contents of every node's auth file, or None if authentication is disabled."""
         self.clusters: list[Cluster] = []
         """The Raft groups, by shard number."""
         self.clients: list[Client] = []
@@ -304,6 +308,7 @@ class SingleShardWorld(World):
         self.clients.append(self.subscription_workload)
         self.clients.append(SdkWorkload(self, 203, Random(random.getrandbits(62))))
         self.clients.append(LeaseWorkload(self, 204, Random(f"leases {seed}")))
+        self.clients.append(RejectedWorkload(self, 205, Random(f"rejected {seed}")))
         self.live_readers = [
             LiveReader(self, number, Random(random.getrandbits(62)), random.choice(PLAIN_PATHS + CLOSABLE_PATHS[:1]))
             for number in range(3)

@@ -15,6 +15,7 @@ from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
 from durable_streams_proto import lib0 as frames
+from tests.simulation.access import GATEWAY_TOKEN
 from tests.simulation.clients import BrokenConnection, Client, StreamCall
 
 PATH = f"{LOG_PREFIX}sim/notes"
@@ -24,6 +25,9 @@ ReaderState = tuple[bytes, Offset]
 
 class YjsWorkload(Client):
     """The document's only writer. Its updates may be reordered or duplicated."""
+
+    token = GATEWAY_TOKEN
+    """It writes to the document's internal stream, as a gateway does."""
 
     async def run(self) -> None:
         self.doc: Doc[Any] = Doc(client_id=1)

@@ -4,10 +4,11 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
-from durable_streams_cluster.api.interface import Listing, OffsetSentinel, StreamService
+from durable_streams_cluster.api.interface import Listing, OffsetSentinel
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import Append, Create, Delete
+from tests.simulation.access import AuthorizedStreams
 from tests.simulation.clients import CLOSABLE_PATHS, PLAIN_PATHS, TEXT, Client, PipeliningClient
 from tests.simulation.node import BrokenConnection
 
@@ -73,5 +74,5 @@ class RoutingWorkload(Client):
         self.world.violations.append(f"{node.name} does not own {path}, but answered {outcome}")
 
 
-async def _list_page(prefix: str, after: str, limit: int, streams: StreamService) -> Listing:
+async def _list_page(prefix: str, after: str, limit: int, streams: AuthorizedStreams) -> Listing:
     return await streams.list_streams(prefix, after, limit)

@@ -7,6 +7,7 @@ from tests.simulation.election_faults import FAULTS
 from tests.simulation.knobs import SHARDING_KNOBS, randomize_knobs
 from tests.simulation.live_readers import LiveReader
 from tests.simulation.loop import VirtualLoop
+from tests.simulation.rejected_workload import RejectedWorkload
 from tests.simulation.sharding.backup_workload import BackupWorkload
 from tests.simulation.sharding.deployment import Deployment
 from tests.simulation.sharding.faults import SHARD_FAULTS, SINGLE_NODE_FAULTS
@@ -49,5 +50,6 @@ class ShardedWorld(Deployment):
             RoutingWorkload(self, 201, new_random()),
             forks,
             BackupWorkload(self, 400, new_random(), forks.ledger),
+            RejectedWorkload(self, 500, Random(f"rejected {seed}")),
         ]
         self.live_readers = [LiveReader(self, number, new_random(), random.choice(PLAIN_PATHS)) for number in range(2)]
