@@ -27,7 +27,7 @@ class YjsWorkload(Client):
     """The document's only writer. Its updates may be reordered or duplicated."""
 
     token = GATEWAY_TOKEN
-    """It writes to the document's internal stream, as a gateway does."""
+    """The workload writes to the internal stream of the document, as a gateway does."""
 
     async def run(self) -> None:
         self.doc: Doc[Any] = Doc(client_id=1)

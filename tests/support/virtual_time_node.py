@@ -185,7 +185,7 @@ class NoPeers(NullTransport):
 
 
 class World:
-    """The production services of one node on a store, without listeners. Its background tasks are not started.
+    """One node with the production services and no listeners. The test starts the background tasks if it needs them.
 
     Args:
         kv: The store.
