@@ -19,7 +19,7 @@ from durable_streams_cluster.config.value_types import split_list
 
 T = TypeVar("T")
 
-_EXPECTED_TYPES = {
+_EXPECTED_TYPES: Mapping[str, str] = {
     "text": "a string like {example}",
     "switch": "true or false, without quotes",
     "integer": "an integer",
