@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.replica.cluster_time import Now
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.replica.harness import make_single_replica

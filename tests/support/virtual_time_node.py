@@ -8,7 +8,6 @@ from typing import Any, TypeVar, cast
 from unittest.mock import AsyncMock
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import StorageError
@@ -25,6 +24,7 @@ from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.environment import Environment
 from durable_streams_cluster.server.readiness import Readiness

@@ -4,12 +4,10 @@ A package declares each of its calls as a module-level ``Method``, registers the
 shard number. The calling code is the same for one shard as for many.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
-from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_proto.slots import SlotMap
 
 Request = TypeVar("Request")
@@ -98,41 +96,3 @@ class ControlCalls(Protocol):
     async def query(self, method: Method[Request, Response], request: Request, *, timeout_s: float) -> Response:
         """Call a method that changes nothing. It is repeated, and never raises ``OutcomeUnknown``."""
         ...
-
-
-class SingleShardCalls:
-    """The ``ShardCalls`` of a deployment with one shard. Every call runs on this node."""
-
-    shard = 0
-    slots = SlotMap.even(1)
-
-    def __init__(self) -> None:
-        self._handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
-        self._stream_handlers: dict[str, Callable[[Any], AsyncIterator[Any]]] = {}
-
-    async def call(
-        self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float
-    ) -> Response:
-        """Run the method's handler."""
-        assert shard == self.shard
-        try:
-            async with asyncio.timeout(timeout_s):
-                response: Response = await self._handlers[method.name](request)
-        except TimeoutError:
-            raise OutcomeUnknown(f"call {method.name} did not finish within {timeout_s:g} s") from None
-        return response
-
-    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncIterator[Response]:
-        """Run the method's streaming handler."""
-        assert shard == self.shard
-        return self._stream_handlers[method.name](request)
-
-    def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
-        """Register the handler for ``call``."""
-        self._handlers[method.name] = handler
-
-    def serve_stream(
-        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
-    ) -> None:
-        """Register the handler for ``stream``."""
-        self._stream_handlers[method.name] = handler

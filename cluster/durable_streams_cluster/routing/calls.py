@@ -1,7 +1,7 @@
 """Calls between shards, carried by links."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Any, NoReturn
 
 import msgspec
@@ -10,7 +10,6 @@ from durable_streams_cluster.api.shards import Method, Request, Response
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.text import quote_value
-from durable_streams_cluster.routing.link_calls import CallHandlers
 from durable_streams_cluster.routing.messages import encode
 from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_proto.slots import SlotMap
@@ -32,6 +31,13 @@ class CallTable:
     ) -> None:
         """Register this node's handler for ``stream``."""
         self._stream_handlers[method.name] = method.request_type, handler
+
+    def restricted_to(self, *methods: Method[Any, Any]) -> "CallTable":
+        """Return a table that has only the current handlers of ``methods``."""
+        table, names = CallTable(), {method.name for method in methods}
+        table._handlers = {name: entry for name, entry in self._handlers.items() if name in names}
+        table._stream_handlers = {name: entry for name, entry in self._stream_handlers.items() if name in names}
+        return table
 
     async def handle_call(self, method: str, request: bytes) -> bytes:
         """Execute a call from a link and return its response."""
@@ -90,26 +96,11 @@ class RoutedShardCalls(CallTable):
         return Unavailable(f"shard {self.shard} has no handler for {method}; it is starting or runs an older version")
 
 
-class RestrictedCalls:
-    """The ``CallHandlers`` of a link without a deployment ID. Any method but the named ones raises ``BadRequest``."""
+class SingleShardCalls(RoutedShardCalls):
+    """The ``ShardCalls`` of a cluster with one shard. Every call runs on this node."""
 
-    def __init__(self, handlers: CallHandlers, methods: Collection[str]) -> None:
-        self._handlers = handlers
-        self._methods = methods
-
-    async def handle_call(self, method: str, request: bytes) -> bytes:
-        """Execute an allowed call and return its response."""
-        self._check(method)
-        return await self._handlers.handle_call(method, request)
-
-    def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
-        """Execute an allowed streaming call and yield its responses."""
-        self._check(method)
-        return self._handlers.handle_stream(method, request)
-
-    def _check(self, method: str) -> None:
-        if method not in self._methods:
-            raise BadRequest("method", "is not allowed on a link without a deployment ID")
+    def __init__(self) -> None:
+        super().__init__(0, SlotMap.even(1), dict[int, ShardClient]().__getitem__)
 
 
 class NoStreams:

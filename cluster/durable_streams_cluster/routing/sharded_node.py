@@ -16,7 +16,7 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.routing.assignment import RETRY_INTERVAL_S, assign_slots, check_assignment
 from durable_streams_cluster.routing.balancer import LeaderBalancer
-from durable_streams_cluster.routing.calls import NoStreams, RestrictedCalls, RoutedShardCalls
+from durable_streams_cluster.routing.calls import NoStreams, RoutedShardCalls
 from durable_streams_cluster.routing.channel import Channel, Dialer
 from durable_streams_cluster.routing.directory import ShardMember
 from durable_streams_cluster.routing.directory_cache import DirectoryCache
@@ -175,7 +175,7 @@ class ShardedNode:
         if deployment_id:
             self._links.accept(channel, self.local, self.calls)
         else:
-            calls = RestrictedCalls(self.calls, (REGISTER.name, WATCH.name))
+            calls = self.calls.restricted_to(REGISTER, WATCH)
             self._links.accept(channel, cast("StreamService", NoStreams()), calls)
 
     def drain(self) -> None:

@@ -16,7 +16,7 @@ from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.api.interface import StreamService
-from durable_streams_cluster.api.shards import ShardCalls, SingleShardCalls
+from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import DiskUnresponsive
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
@@ -37,6 +37,7 @@ from durable_streams_cluster.replica.feature_level import FeatureLevelApplied
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.routing.assignment import check_assignment
 from durable_streams_cluster.routing.broadcast_relay import BroadcastRelay, GatewayBroadcasts
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
 from durable_streams_cluster.routing.messages import ANY_SHARD, ShardStatus

@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.admin.shards import STATUS_TIMEOUT_S, RemoteShard, ShardAdmin
-from durable_streams_cluster.api.shards import Method, Request, Response, SingleShardCalls
+from durable_streams_cluster.api.shards import Method, Request, Response
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from tests.cluster.admin.test_status import MEMBERS, FakePeerRpc, make_reporter, node_status
@@ -18,7 +19,9 @@ pytestmark = pytest.mark.loop("virtual")
 class HangingCalls(SingleShardCalls):
     """The calls of shard 0 of two. Shard 1 never answers."""
 
-    slots = SlotMap.even(2)
+    def __init__(self) -> None:
+        super().__init__()
+        self.slots = SlotMap.even(2)
 
     async def call(
         self, shard: int, method: Method[Request, Response], request: Request, *, timeout_s: float

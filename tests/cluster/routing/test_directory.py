@@ -184,6 +184,6 @@ async def test_link_without_deployment_id_serves_only_the_directory() -> None:
             lambda: client.call(HOLD, Hold("h"), timeout_s=5),
             lambda: anext(client.stream(Method("other.watch", bool, bool), True)),
         ):
-            with pytest.raises(BadRequest, match="without a deployment ID"):
+            with pytest.raises(BadRequest, match="is not allowed on"):
                 await request()
         await client.aclose()

@@ -8,11 +8,11 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS
 from durable_streams_cluster.replica.messages import ReadIndexRequest, ReadIndexResponse
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, SoftDeleted

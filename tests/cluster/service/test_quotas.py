@@ -8,13 +8,13 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Delete, Producer
 from durable_streams_cluster.streams.outcomes import Appended

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from durable_streams_client.state.events import build_change
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, Since
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, StorageError, StorageFull
 from durable_streams_cluster.common.limits import Limits
@@ -21,6 +20,7 @@ from durable_streams_cluster.features.state import compactor
 from durable_streams_cluster.features.state.materialize import MaterializedRows
 from durable_streams_cluster.features.state.wiring import validate_events
 from durable_streams_cluster.replica.replica import Replica
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service import local, prefix_rewriter, scan
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams import retention

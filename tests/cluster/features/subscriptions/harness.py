@@ -10,7 +10,7 @@ from random import Random
 from typing import Any
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo, StreamService
-from durable_streams_cluster.api.shards import ShardCalls, SingleShardCalls
+from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
@@ -18,6 +18,7 @@ from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, Operation, RoutedRequest, RouteMatch
 from durable_streams_cluster.features.subscriptions.signing import Key, Keyring
 from durable_streams_cluster.features.subscriptions.wiring import SubscriptionComponents
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.streams.commands import Append, Create
 from tests.support.virtual_time_node import World, start_node
 

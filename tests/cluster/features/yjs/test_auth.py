@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from durable_streams_cluster.api.shards import SingleShardCalls
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.features.yjs.wiring import FEATURE
+from durable_streams_cluster.routing.calls import SingleShardCalls
 from tests.cluster.http_api.test_auth import AuthenticatedApp
 from tests.support import asgi
 from tests.support.http_stack import http_app
