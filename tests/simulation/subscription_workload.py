@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.egress.errors import UpstreamError
 from durable_streams_cluster.features.subscriptions.authorization import delegate
-from durable_streams_cluster.features.subscriptions.dispatcher import WebhookError, WebhookResponse
+from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX
 from durable_streams_cluster.features.subscriptions.routes import Operation, RoutedRequest, RouteMatch
 from durable_streams_cluster.streams.commands import Append, Create
@@ -232,7 +233,7 @@ class SubscriptionWorkload(Client):
         roll = self.random.random()
         if roll < 0.2:
             self.world.coverage["webhook failed"] += 1
-            raise WebhookError("the connection broke off")
+            raise UpstreamError("the connection broke off")
         min_offsets = dict(self.acked[WEBHOOK_SUBSCRIPTION])
         if roll < 0.3:
             await asyncio.sleep(1.5 * self.lease_s)

@@ -4,7 +4,8 @@ import asyncio
 import json
 from typing import TYPE_CHECKING
 
-from durable_streams_cluster.features.subscriptions.dispatcher import WebhookError, WebhookResponse
+from durable_streams_cluster.egress.errors import UpstreamError
+from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 
 if TYPE_CHECKING:
     from tests.simulation.node import NodeProcess
@@ -25,7 +26,7 @@ class SimWebhookClient:
     async def post(self, url: str, headers: dict[str, str], body: bytes) -> WebhookResponse:
         loop, workload = self._world.loop, self._world.subscription_workload
         if workload is None:
-            raise WebhookError("connection refused")
+            raise UpstreamError("connection refused")
         response: asyncio.Future[WebhookResponse] = loop.create_future()
 
         def on_done(done: "asyncio.Task[WebhookResponse]") -> None:

@@ -18,6 +18,7 @@ import yarl
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from durable_streams_cluster.egress.allowlist import Target, is_public
+from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout, UpstreamUnreachable
 from durable_streams_cluster.egress.headers import RawHeaders
 
 CONNECT_TIMEOUT_S = 10.0
@@ -39,18 +40,6 @@ _DECODED_CODINGS = ("gzip", "deflate", "br", "zstd")
 """The content codings that aiohttp removes. It passes unknown and stacked ones through unchanged."""
 _ENCODED_BODY_HEADERS = (b"content-encoding", b"content-length", b"content-md5", b"content-digest", b"repr-digest")
 """Headers that no longer apply once the body is decompressed."""
-
-
-class UpstreamError(Exception):
-    """The upstream server sent no response, or an incomplete one."""
-
-
-class UpstreamUnreachable(UpstreamError):
-    """The connection could not be established, so the request was not sent."""
-
-
-class UpstreamTimeout(UpstreamError):
-    """The upstream server did not respond in time."""
 
 
 class UpstreamResponse(Protocol):

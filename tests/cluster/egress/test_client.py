@@ -9,7 +9,8 @@ import pytest
 
 from durable_streams_cluster.egress import client
 from durable_streams_cluster.egress.allowlist import Target
-from durable_streams_cluster.egress.client import HttpUpstreamClient, UpstreamError, UpstreamResponse, UpstreamTimeout
+from durable_streams_cluster.egress.client import HttpUpstreamClient, UpstreamResponse
+from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 

@@ -3,13 +3,8 @@
 from collections.abc import Callable, Iterator
 
 from durable_streams_cluster.egress.allowlist import Target
-from durable_streams_cluster.egress.client import (
-    UpstreamClient,
-    UpstreamError,
-    UpstreamResponse,
-    UpstreamTimeout,
-    UpstreamUnreachable,
-)
+from durable_streams_cluster.egress.client import UpstreamClient, UpstreamResponse
+from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout, UpstreamUnreachable
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.telemetry.metrics import EXTERNAL_BUCKETS_S, Histogram, Metric, counter
 

@@ -8,7 +8,8 @@ from typing import TypeVar
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, OverQuota
-from durable_streams_cluster.egress.client import UpstreamError, UpstreamResponse, UpstreamTimeout
+from durable_streams_cluster.egress.client import UpstreamResponse
+from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout
 from durable_streams_cluster.features.proxy.metadata import (
     BINARY_TYPE,
     LEASE,

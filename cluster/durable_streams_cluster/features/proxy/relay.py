@@ -1,6 +1,7 @@
 """Relaying of upstream responses to clients, without letting an upstream server act in the proxy's name."""
 
-from durable_streams_cluster.egress.client import UpstreamError, UpstreamResponse
+from durable_streams_cluster.egress.client import UpstreamResponse
+from durable_streams_cluster.egress.errors import UpstreamError
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.http_api.extensions import ResponseAborted, Send
 from durable_streams_cluster.http_api.responses import Header

@@ -13,7 +13,8 @@ from durable_streams_cluster.common.errors import ClusterError, Forbidden
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress import headers as forwarding
 from durable_streams_cluster.egress.allowlist import Allowlist, Target
-from durable_streams_cluster.egress.client import UpstreamClient, UpstreamError, UpstreamResponse, UpstreamTimeout
+from durable_streams_cluster.egress.client import UpstreamClient, UpstreamResponse
+from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy import paths, relay, signed_urls
 from durable_streams_cluster.features.proxy.manager import ResponseManager

@@ -21,6 +21,7 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.egress.errors import UpstreamError, UpstreamUnreachable
 from durable_streams_cluster.features.subscriptions import leases, schemas
 from durable_streams_cluster.features.subscriptions.authorization import SubscriptionAuthorizer
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
@@ -59,14 +60,6 @@ MAX_ERROR_CHARS = 300
 """Length at which the recorded cause of a failed delivery is cut off, because it may quote the webhook's response."""
 
 log = logging.getLogger(__name__)
-
-
-class WebhookError(Exception):
-    """A webhook request that got no complete response. The endpoint may have received it."""
-
-
-class WebhookUnreachableError(WebhookError):
-    """A webhook request that certainly did not reach the endpoint."""
 
 
 class DeliveryOutcome(Enum):
@@ -110,7 +103,7 @@ class WebhookSender(Protocol):
         """Send a POST request and return the response.
 
         Raises:
-            WebhookError: No complete response was received.
+            UpstreamError: No complete response was received.
         """
         ...
 
@@ -441,10 +434,10 @@ class WakeDispatcher:
         except TimeoutError:
             log.warning("webhook request timed out", extra={"fields": fields})
             return DeliveryResult(DeliveryOutcome.TIMEOUT, "webhook did not respond within the lease TTL")
-        except WebhookUnreachableError as error:
+        except UpstreamUnreachable as error:
             log.warning("webhook is unreachable", extra={"fields": {**fields, "error": str(error)}})
             return DeliveryResult(DeliveryOutcome.UNREACHABLE, str(error))
-        except (WebhookError, ClusterError) as error:
+        except (UpstreamError, ClusterError) as error:
             log.warning("webhook request failed", extra={"fields": {**fields, "error": str(error)}})
             return DeliveryResult(DeliveryOutcome.FAILED, str(error))
         if not 200 <= response.status < 300:

@@ -2,15 +2,11 @@
 
 import asyncio
 import importlib
+from contextlib import closing
 from typing import TYPE_CHECKING
 
-from durable_streams_cluster.features.subscriptions.dispatcher import (
-    MAX_IN_FLIGHT,
-    MAX_RESPONSE_BYTES,
-    WebhookError,
-    WebhookResponse,
-    WebhookUnreachableError,
-)
+from durable_streams_cluster.egress.errors import UpstreamUnreachable
+from durable_streams_cluster.features.subscriptions.dispatcher import MAX_IN_FLIGHT, MAX_RESPONSE_BYTES, WebhookResponse
 
 if TYPE_CHECKING:
     from durable_streams_cluster.egress.allowlist import Allowlist
@@ -46,37 +42,27 @@ class WebhookClient:
         """Send a POST request and return the response, without following redirects.
 
         Raises:
-            WebhookUnreachableError: The URL is not allowed, or the request was certainly not delivered.
-            WebhookError: No complete response was received.
+            UpstreamUnreachable: The URL is not allowed, or the request was certainly not delivered.
+            UpstreamError: No complete response was received.
         """
         target = self._get_allowlist().match(url)
         if target is None:
-            raise WebhookUnreachableError("URL is no longer allowed by webhooks.allow")
+            raise UpstreamUnreachable("URL is no longer allowed by webhooks.allow")
         if self._client is None:
             # Importing aiohttp takes about 0.4 s of CPU. On the event loop, that delays heartbeats long enough to
             # cost a busy leader its leadership.
             await asyncio.to_thread(importlib.import_module, "durable_streams_cluster.egress.client")
-        from durable_streams_cluster.egress import client
+        from durable_streams_cluster.egress.client import HttpUpstreamClient
 
         if self._client is None:
-            self._client = client.HttpUpstreamClient(MAX_IN_FLIGHT)
+            self._client = HttpUpstreamClient(MAX_IN_FLIGHT)
         raw_headers = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
-        try:
-            response = await self._client.request("POST", target, raw_headers, body)
-        except client.UpstreamError as error:
-            raise (WebhookUnreachableError if isinstance(error, client.UpstreamUnreachable) else WebhookError)(
-                str(error)
-            ) from None
         content = b""
-        try:
+        with closing(await self._client.request("POST", target, raw_headers, body)) as response:
             async for chunk in response.iter_chunks():
                 content += chunk
                 if len(content) > MAX_RESPONSE_BYTES:
                     break
-        except client.UpstreamError as error:
-            raise WebhookError(str(error)) from None
-        finally:
-            response.close()
         return WebhookResponse(response.status, content[:MAX_RESPONSE_BYTES])
 
     async def aclose(self) -> None:

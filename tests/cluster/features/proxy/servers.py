@@ -9,7 +9,8 @@ from typing import Any
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.allowlist import Target
-from durable_streams_cluster.egress.client import UpstreamError, UpstreamResponse
+from durable_streams_cluster.egress.client import UpstreamResponse
+from durable_streams_cluster.egress.errors import UpstreamError
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy import signed_urls
 from durable_streams_cluster.features.proxy.service import ProxyService

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
-from durable_streams_cluster.egress.client import UpstreamError, UpstreamTimeout
+from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout
 from durable_streams_cluster.streams.commands import Append, RenewLease
 from durable_streams_cluster.streams.outcomes import ProducerFenced
 from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess

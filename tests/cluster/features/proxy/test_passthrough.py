@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.egress.client import UpstreamError
+from durable_streams_cluster.egress.errors import UpstreamError
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.streams.commands import Create
 from tests.cluster.features.proxy.servers import SECRET, FakeResponse, ProxyProcess, location_of

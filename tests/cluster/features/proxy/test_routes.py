@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.common.errors import Unavailable
-from durable_streams_cluster.egress.client import UpstreamError, UpstreamTimeout
+from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout
 from durable_streams_cluster.streams.commands import Create
 from tests.cluster.features.proxy.servers import (
     CREATE_REQUEST,

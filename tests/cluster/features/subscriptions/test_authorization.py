@@ -14,6 +14,7 @@ import pytest
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import Policy, parse
+from durable_streams_cluster.egress.errors import UpstreamUnreachable
 from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
@@ -287,7 +288,7 @@ async def test_change_in_flight_spares_subscription_recreated_by_other_tenant(
 
 async def test_only_owner_and_admin_see_the_cause_of_a_failed_delivery() -> None:
     async def refuse(_: dict[str, Any]) -> WebhookResponse:
-        raise dispatcher.WebhookUnreachableError("request to secret.test failed")
+        raise UpstreamUnreachable("request to secret.test failed")
 
     async with secure_node() as node:
         node.webhook_handler = refuse

@@ -7,8 +7,9 @@ import pytest
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
+from durable_streams_cluster.egress.errors import UpstreamUnreachable
 from durable_streams_cluster.features.subscriptions import dispatcher
-from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse, WebhookUnreachableError
+from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.streams.commands import Append, LeaseHolder, RenewLease
 from tests.cluster.features.subscriptions.harness import (
     BASE_URL,
@@ -136,7 +137,7 @@ async def test_retries_failed_webhook_with_backoff() -> None:
 
         async def respond_with_failure(_: dict[str, Any]) -> WebhookResponse:
             if len(node.deliveries) < 4:
-                raise WebhookUnreachableError("connection refused")
+                raise UpstreamUnreachable("connection refused")
             return WebhookResponse(503, b"")
 
         node.webhook_handler = respond_with_failure

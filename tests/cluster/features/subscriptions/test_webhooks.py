@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.features.subscriptions.dispatcher import MAX_RESPONSE_BYTES, WebhookError, WebhookResponse
+from durable_streams_cluster.egress.errors import UpstreamError
+from durable_streams_cluster.features.subscriptions.dispatcher import MAX_RESPONSE_BYTES, WebhookResponse
 from durable_streams_cluster.features.subscriptions.schemas import is_done
 from durable_streams_cluster.features.subscriptions.webhooks import WebhookClient
 from tests.support.fake_webhook import Delivery, FakeWebhookServer, response, running_webhook_server
@@ -92,7 +93,7 @@ async def test_incomplete_or_malformed_response_raises(raw_response: bytes) -> N
 
         server.responder = respond_and_disconnect
         client = WebhookClient(ALLOW_LOOPBACK)
-        with pytest.raises(WebhookError):
+        with pytest.raises(UpstreamError):
             await client.post(server.url, {}, b"{}")
         await client.aclose()
 
@@ -101,7 +102,7 @@ async def test_refused_connection_raises() -> None:
     async with running_webhook_server() as server:
         url = server.url
     client = WebhookClient(ALLOW_LOOPBACK)
-    with pytest.raises(WebhookError, match=r"127\.0\.0\.1"):
+    with pytest.raises(UpstreamError, match=r"127\.0\.0\.1"):
         await client.post(url, {}, b"{}")
     await client.aclose()
 
@@ -112,7 +113,7 @@ async def test_invalid_host_name_fails_immediately() -> None:
     for name in ("a..b", "a" * 64 + ".example"):
         assert client.is_allowed(f"http://{name}/")
         async with asyncio.timeout(5):
-            with pytest.raises(WebhookError, match="invalid host name"):
+            with pytest.raises(UpstreamError, match="invalid host name"):
                 await client.post(f"http://{name}/", {}, b"{}")
     await client.aclose()
 
@@ -131,7 +132,7 @@ async def test_blocks_dns_rebinding(monkeypatch: pytest.MonkeyPatch) -> None:
         client = WebhookClient(("http://*:*",))
         url = f"http://rebinding.example:{port}/"
         assert client.is_allowed(url)
-        with pytest.raises(WebhookError, match="public internet"):
+        with pytest.raises(UpstreamError, match="public internet"):
             await client.post(url, {}, b"{}")
         await client.aclose()
         assert lookups == ["rebinding.example"]
