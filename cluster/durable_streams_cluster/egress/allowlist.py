@@ -20,7 +20,7 @@ from urllib.parse import unquote
 import ada_url
 
 _PATTERN = re.compile(r"(https?)://(\*|(?:\*\.)?[^*/?#:@\[\]]+|\[[0-9A-Fa-f:.]+\])(?::(\*|[0-9]{1,5}))?(/[^?#]*)?")
-_DEFAULT_PORTS = (("http", 80), ("https", 443))
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 _ENCODED_SEPARATOR = re.compile(r"%(2f|5c)", re.IGNORECASE)
 """An encoded slash or backslash. A pattern does not treat it as a separator, but the upstream server might."""
 _MAX_DECODE_ROUNDS = 4
@@ -78,7 +78,7 @@ class Allowlist:
         matching = [pattern for pattern in self._patterns if pattern.matches(url)] if url is not None else []
         if url is None or not matching:
             return None
-        host = _strip_brackets(url.hostname)
+        host = url.hostname.strip("[]")
         allow_private = any(pattern.is_exact_host for pattern in matching)
         address = _parse_ip(host)
         if address is not None and not allow_private and not is_public(address):
@@ -133,30 +133,21 @@ def _parse_pattern(text: str) -> _Pattern:
     if host != "*" and url is None:
         raise ValueError(f"invalid host {host!r} in pattern {text!r}")
     name = url.hostname if url is not None else ""
-    port_number = dict(_DEFAULT_PORTS)[scheme] if port is None else None if port == "*" else int(port)
+    port_number = _DEFAULT_PORTS[scheme] if port is None else None if port == "*" else int(port)
     return _Pattern(
         scheme, f".{name}" if is_wildcard and name else name, not is_wildcard, port_number, _compile_glob(path)
     )
 
 
 def _compile_glob(path: str | None) -> re.Pattern[str] | None:
-    if path in (None, "/**"):
+    if path is None or path == "/**":
         return None
-    assert path is not None
-    parts = (".*" if part == "**" else "[^/]*" if part == "*" else re.escape(part) for part in _split_glob(path))
-    return re.compile("".join(parts))
-
-
-def _split_glob(path: str) -> list[str]:
-    return re.split(r"(\*\*|\*)", path)
+    parts = re.split(r"(\*\*|\*)", path)
+    return re.compile("".join(".*" if part == "**" else "[^/]*" if part == "*" else re.escape(part) for part in parts))
 
 
 def _effective_port(url: ada_url.URL, scheme: str) -> int:
-    return int(url.port) if url.port else dict(_DEFAULT_PORTS)[scheme]
-
-
-def _strip_brackets(host: str) -> str:
-    return host.strip("[]")
+    return int(url.port) if url.port else _DEFAULT_PORTS[scheme]
 
 
 def _parse_ip(host: str) -> IpAddress | None:

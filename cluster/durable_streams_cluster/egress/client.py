@@ -10,7 +10,7 @@ import ipaddress
 import socket
 import threading
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from concurrent.futures import Future
 from typing import Any, Protocol
 
 import aiohttp
@@ -203,28 +203,16 @@ async def _resolve_in_thread(host: str, port: int, family: socket.AddressFamily)
     The event loop's executor has few threads, and nodes need them to resolve their peers. A lookup against an
     unresponsive DNS server takes 10 seconds, and must not delay other lookups or process exit.
     """
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[list[Any]] = loop.create_future()
-
-    def complete(addresses: list[Any], error: OSError | None) -> None:
-        if future.done():
-            return
-        if error is None:
-            future.set_result(addresses)
-        else:
-            future.set_exception(error)
+    future = Future[list[Any]]()
+    future.set_running_or_notify_cancel()  # A lookup cannot be cancelled.
 
     def resolve() -> None:
-        addresses = list[Any]()
-        error: OSError | None = None
         try:
-            addresses = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
-        except OSError as lookup_error:
-            error = lookup_error
-        except UnicodeError as lookup_error:  # For example, a label is empty or too long.
-            error = OSError(f"invalid host name: {lookup_error}")
-        with suppress(RuntimeError):  # The loop is closed, so there is no waiter.
-            loop.call_soon_threadsafe(complete, addresses, error)
+            future.set_result(socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG))
+        except OSError as error:
+            future.set_exception(error)
+        except UnicodeError as error:  # For example, a label is empty or too long.
+            future.set_exception(OSError(f"invalid host name: {error}"))
 
     threading.Thread(target=resolve, name="dns-lookup", daemon=True).start()
     numeric_flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
@@ -237,7 +225,7 @@ async def _resolve_in_thread(host: str, port: int, family: socket.AddressFamily)
             proto=protocol,
             flags=numeric_flags,
         )
-        for address_family, _, protocol, _, sockaddr in await future
+        for address_family, _, protocol, _, sockaddr in await asyncio.wrap_future(future)
     ]
 
 
