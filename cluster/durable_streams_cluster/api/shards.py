@@ -4,7 +4,7 @@ A package declares each of its calls as a module-level ``Method``, registers the
 shard number. The calling code is the same for one shard as for many.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
@@ -37,7 +37,7 @@ class CallServer(Protocol):
         ...
 
     def serve_stream(
-        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncGenerator[Response, None]]
     ) -> None:
         """Register this node's handler for ``stream``."""
         ...
@@ -71,7 +71,7 @@ class ShardCalls(CallServer, Protocol):
         """
         ...
 
-    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncIterator[Response]:
+    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncGenerator[Response, None]:
         """Call a streaming method. The handler is paused while the caller does not consume its responses.
 
         Raises:

@@ -1,7 +1,8 @@
 """Calls between shards, carried by links."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import Any, NoReturn
 
 import msgspec
@@ -20,14 +21,14 @@ class CallTable:
 
     def __init__(self) -> None:
         self._handlers: dict[str, tuple[type, Callable[[Any], Awaitable[Any]]]] = {}
-        self._stream_handlers: dict[str, tuple[type, Callable[[Any], AsyncIterator[Any]]]] = {}
+        self._stream_handlers: dict[str, tuple[type, Callable[[Any], AsyncGenerator[Any, None]]]] = {}
 
     def serve(self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]) -> None:
         """Register this node's handler for ``call``."""
         self._handlers[method.name] = method.request_type, handler
 
     def serve_stream(
-        self, method: Method[Request, Response], handler: Callable[[Request], AsyncIterator[Response]]
+        self, method: Method[Request, Response], handler: Callable[[Request], AsyncGenerator[Response, None]]
     ) -> None:
         """Register this node's handler for ``stream``."""
         self._stream_handlers[method.name] = method.request_type, handler
@@ -51,13 +52,9 @@ class CallTable:
         if method not in self._stream_handlers:
             raise self._unknown_method(method)
         request_type, handler = self._stream_handlers[method]
-        responses = handler(_decode(request, request_type))
-        try:
+        async with aclosing(handler(_decode(request, request_type))) as responses:
             async for response in responses:
                 yield encode(response)
-        finally:
-            if isinstance(responses, AsyncGenerator):
-                await responses.aclose()
 
     def _unknown_method(self, method: str) -> Exception:
         return BadRequest("method", f"{quote_value(method)} is not allowed on this link")
@@ -86,7 +83,7 @@ class RoutedShardCalls(CallTable):
             raise OutcomeUnknown(f"call {method.name} did not finish within {timeout_s:g} s") from None
         return response
 
-    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncIterator[Response]:
+    def stream(self, shard: int, method: Method[Request, Response], request: Request) -> AsyncGenerator[Response, None]:
         """Call a streaming method. The handler is paused while the caller does not consume its responses."""
         if shard != self.shard:
             return self._client_of(shard).stream(method, request)

@@ -4,7 +4,7 @@ The directory is an internal stream. Each message is a complete version, and is 
 stream still ends with the version that it was derived from.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 
 import msgspec
 
@@ -63,7 +63,7 @@ class DirectoryService:
             if updated == stored or await self._write(updated, tail):
                 return ""
 
-    async def _watch(self, _: bool) -> AsyncIterator[Directory]:
+    async def _watch(self, _: bool) -> AsyncGenerator[Directory, None]:
         last_sent = None
         with self._streams.watch(DIRECTORY_STREAM) as watch:
             while True:

@@ -7,7 +7,7 @@ its last report remains in effect.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 
 import msgspec
 
@@ -44,7 +44,7 @@ class UsageReporter:
     def __init__(self, group: GroupHandle) -> None:
         self._group = group
 
-    async def watch(self, _request: UsageRequest) -> AsyncIterator[UsageReport]:
+    async def watch(self, _request: UsageRequest) -> AsyncGenerator[UsageReport, None]:
         """Yield the usage of all owners, and then its changes. End if the subscriber must start again.
 
         Raises:

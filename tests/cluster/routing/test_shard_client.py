@@ -1,7 +1,7 @@
 """Tests of a shard client and link servers together: order, failover, draining, flow control and calls."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
 from typing import Any
@@ -379,7 +379,7 @@ async def test_slow_repeated_read_does_not_delay_other_responses_after_the_backl
             read_paths.append(path)
             return await read(path, *args, **kwargs)
 
-        async def chunks(count: int) -> AsyncIterator[bytes]:
+        async def chunks(count: int) -> AsyncGenerator[bytes, None]:
             yield bytes(count)
 
         for path in ("first", "stalled", "other"):
@@ -477,7 +477,7 @@ async def test_streaming_call_has_backpressure_and_survives_a_leader_change(endi
     async with running_link() as link:
         produced, finished = [], asyncio.Event()
 
-        async def chunks(count: int) -> AsyncIterator[bytes]:
+        async def chunks(count: int) -> AsyncGenerator[bytes, None]:
             try:
                 for number in range(count):
                     produced.append(number)

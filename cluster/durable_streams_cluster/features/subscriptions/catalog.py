@@ -17,12 +17,7 @@ from durable_streams_cluster.features.subscriptions.index import SubscriptionInd
 from durable_streams_cluster.features.subscriptions.model import StreamState
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.patterns import Pattern
-from durable_streams_cluster.features.subscriptions.shard_calls import (
-    gather_or_cancel,
-    open_stream,
-    other_shards,
-    query,
-)
+from durable_streams_cluster.features.subscriptions.shard_calls import gather_or_cancel, other_shards, query
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams import offsets, read
 from durable_streams_cluster.streams.offsets import Offset
@@ -138,7 +133,7 @@ class StreamCatalog:
                 yield path, stream
 
     async def _scan_remote(self, shard: int, request: _Scan) -> AsyncGenerator[Match, None]:
-        async with open_stream(self._shards, shard, SCAN, request) as responses:
+        async with aclosing(self._shards.stream(shard, SCAN, request)) as responses:
             async for matches in responses:
                 await self._pacer.acquire(request.owner, len(matches) // 4)
                 for match in matches:

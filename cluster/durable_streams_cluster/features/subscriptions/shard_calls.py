@@ -1,8 +1,7 @@
 """Helpers for the parts of subscriptions that span shards."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Iterable
 from itertools import count
 from typing import TypeVar
 
@@ -38,19 +37,6 @@ async def query(
         return await shards.call(shard, method, request, timeout_s=timeout_s)
     except OutcomeUnknown as error:
         raise Unavailable(f"shard {shard} did not respond: {error}") from error
-
-
-@asynccontextmanager
-async def open_stream(
-    shards: ShardCalls, shard: int, method: Method[Request, Response], request: Request
-) -> AsyncIterator[AsyncIterator[Response]]:
-    """Call a streaming method, and end the call on exit instead of leaving that to the garbage collector."""
-    responses = shards.stream(shard, method, request)
-    try:
-        yield responses
-    finally:
-        if isinstance(responses, AsyncGenerator):
-            await responses.aclose()
 
 
 async def gather_or_cancel(awaitables: Iterable[Awaitable[T]]) -> list[T]:

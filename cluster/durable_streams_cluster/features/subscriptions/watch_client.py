@@ -7,6 +7,7 @@ shard: an owner's subscriptions share their notices, and its scans delay no othe
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
+from contextlib import aclosing
 from itertools import islice
 from random import Random
 from typing import TypeVar
@@ -14,12 +15,7 @@ from typing import TypeVar
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.features.subscriptions.index import IndexedSubscription, SubscriptionIndex, Target
-from durable_streams_cluster.features.subscriptions.shard_calls import (
-    gather_or_cancel,
-    open_stream,
-    other_shards,
-    query,
-)
+from durable_streams_cluster.features.subscriptions.shard_calls import gather_or_cancel, other_shards, query
 from durable_streams_cluster.features.subscriptions.watch_server import UPDATE_WATCH, WATCH, OpenWatch, UpdateWatch
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
@@ -132,7 +128,7 @@ class _ShardWatch:
             await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1))
 
     async def _receive(self, watch_id: str, opened: asyncio.Event) -> None:
-        async with open_stream(self._shards, self._shard, WATCH, OpenWatch(watch_id, self._owner)) as responses:
+        async with aclosing(self._shards.stream(self._shard, WATCH, OpenWatch(watch_id, self._owner))) as responses:
             async for notices in responses:
                 if not opened.is_set():
                     self._is_open, self._is_unreachable = True, False

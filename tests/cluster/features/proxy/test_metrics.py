@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from durable_streams_cluster.egress.errors import UpstreamTimeout
 from tests.cluster.features.proxy.servers import CREATE_REQUEST, FakeResponse, ProxyProcess
 from tests.support.metrics import scrape
 from tests.support.virtual_time_node import start_node
