@@ -26,11 +26,10 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor, Task
 
 C = TypeVar("C", Config, GatewayConfig)
-S = TypeVar("S", bound=StreamService)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Context(Generic[C, S]):
+class Context(Generic[C]):
     """Dependencies that are available both on a node and on a standalone gateway.
 
     Attributes:
@@ -46,7 +45,7 @@ class Context(Generic[C, S]):
     """
 
     config: C
-    streams: S
+    streams: StreamService
     clock: Clock
     rng: Random
     metrics: Metrics
@@ -56,7 +55,7 @@ class Context(Generic[C, S]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeContext(Context[Config, StreamService]):
+class NodeContext(Context[Config]):
     """Dependencies of a feature on a node that has joined its cluster."""
 
     local: LocalStreamService
@@ -68,7 +67,7 @@ class NodeContext(Context[Config, StreamService]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GatewayContext(Context[GatewayConfig, StreamService]):
+class GatewayContext(Context[GatewayConfig]):
     """Dependencies of a feature on a standalone gateway, which has no replica."""
 
     control: ControlCalls

@@ -7,6 +7,7 @@ request, charges it to the principal's rate limit and authorizes it, and only th
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from urllib.parse import parse_qsl
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.principal import Principal
@@ -38,6 +39,15 @@ class Request(NamedTuple):
     scope: Mapping[str, Any]
     receive: Receive
     send: Send
+
+    def parse_query(self) -> Mapping[str, str]:
+        """Return the query parameters. The last value of a repeated parameter wins."""
+        return dict(parse_qsl(self.query.decode("latin-1"), keep_blank_values=True))
+
+    def bearer_token(self, header: bytes = b"authorization") -> str:
+        """Return the bearer token in a header, or an empty string if there is none."""
+        scheme, _, token = self.headers.get(header, b"").decode("latin-1").partition(" ")
+        return token.strip() if scheme.lower() == "bearer" else ""
 
 
 class ResponseAborted(Exception):

@@ -25,7 +25,6 @@ from durable_streams_cluster.features.proxy.routes import (
     METHODS,
     ProxyApi,
     UpstreamCaller,
-    bearer_token,
     proxy_error,
     require_proxy_scope,
 )
@@ -145,7 +144,7 @@ class PassthroughApi:
         The ``Authorization`` header belongs to the upstream server. A request without credentials is anonymous, which
         suffices if authentication is disabled or the auth file grants the ``proxy`` scope to anonymous clients.
         """
-        credential = bearer_token(request, b"proxy-authorization")
+        credential = request.bearer_token(b"proxy-authorization")
         if credential:
             return await self._proxy.authenticate(credential)
         return await self._host.auth.authenticate_token(None)

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from contextlib import closing
-from urllib.parse import parse_qsl
 from uuid import UUID
 
 from durable_streams_cluster.auth.credential_ref import PROXY_SECRET_CREDENTIAL
@@ -95,7 +94,7 @@ class ProxyApi:
 
         The ``secret`` query parameter takes precedence over the ``Authorization`` header.
         """
-        credential = _parse_query(request.query).get("secret") or bearer_token(request, b"authorization")
+        credential = request.parse_query().get("secret") or request.bearer_token()
         if not credential:
             raise proxy_error(
                 401, "MISSING_SECRET", "missing proxy secret; use ?secret=... or Authorization: Bearer ..."
@@ -112,7 +111,7 @@ class ProxyApi:
 
     async def _authenticate_signed_url(self, request: Request, response_id: str) -> Principal:
         """Return the principal that requested the response, so that its limits and its revocation cover the URL."""
-        query = _parse_query(request.query)
+        query = request.parse_query()
         if not _is_signed(query):
             raise proxy_error(401, "MISSING_SIGNATURE", "aborting a response requires its signed URL")
         expires, signature = query["expires"], query["signature"]
@@ -221,7 +220,7 @@ class ProxyApi:
         return Response(204, [*COMMON])
 
     async def _abort(self, request: Request, response_id: str, _principal: Principal) -> Response:
-        if _parse_query(request.query).get("action") != "abort":
+        if request.parse_query().get("action") != "abort":
             raise proxy_error(400, "INVALID_ACTION", "action must be abort", field="action")
         await self._responses.metadata.set_outcome(response_id, ResponseOutcome.ABORTED)
         await self._responses.metadata.find(response_id, refresh=True)  # Authentication cached it without an outcome.
@@ -269,12 +268,6 @@ def _check_owner(principal: Principal, metadata: ResponseMetadata) -> None:
         raise Forbidden(f"permission denied: the response belongs to another principal; required scope: {ADMIN}", ADMIN)
 
 
-def bearer_token(request: Request, header: bytes) -> str | None:
-    """Return the bearer token in a header, or None if there is none."""
-    scheme, _, token = request.headers.get(header, b"").decode("latin-1").partition(" ")
-    return token.strip() if scheme.lower() == "bearer" else None
-
-
 def _resolve(request: Request) -> tuple[str, str]:
     response_id = request.path[len(paths.PROXY) :].decode("latin-1").strip("/")
     if request.method == "POST" and not response_id:
@@ -282,7 +275,7 @@ def _resolve(request: Request) -> tuple[str, str]:
     if request.method not in _RESPONSE_ROUTES or not response_id:
         message = "no such route; use POST /v1/proxy, or GET, HEAD, PATCH or DELETE /v1/proxy/<id>"
         raise proxy_error(404, "NOT_FOUND", message)
-    if request.method == "GET" and _is_signed(_parse_query(request.query)):
+    if request.method == "GET" and _is_signed(request.parse_query()):
         return "proxy.read_signed", response_id
     return _RESPONSE_ROUTES[request.method], response_id
 
@@ -313,10 +306,6 @@ def _describe_recording(start: StartRecord, outcome: ResponseOutcome | None) -> 
 
 def _not_found_error() -> RequestRejected:
     return proxy_error(404, "STREAM_NOT_FOUND", "response not found; it may have been deleted or expired")
-
-
-def _parse_query(query: bytes) -> Mapping[str, str]:
-    return dict(parse_qsl(query.decode("latin-1"), keep_blank_values=True))
 
 
 def _is_response_id(text: str) -> bool:

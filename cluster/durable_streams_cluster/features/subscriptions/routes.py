@@ -128,7 +128,7 @@ class SubscriptionRoutes:
 
     async def _authenticate_worker(self, request: Request, route: RouteMatch) -> Principal:
         try:
-            await self._handler.api.verify_token(route.name, _bearer_token(request))
+            await self._handler.api.verify_token(route.name, request.bearer_token())
         except SubscriptionError as error:
             raise _reject(error) from None
         return _WORKER_PRINCIPAL
@@ -139,7 +139,7 @@ class SubscriptionRoutes:
                 route=route,
                 body=await self._host.read_body(request, caller),
                 principal=delegate(caller),
-                worker_token=_bearer_token(request) if route.operation in WORKER_OPERATIONS else "",
+                worker_token=request.bearer_token() if route.operation in WORKER_OPERATIONS else "",
                 base_url=(request.origin + paths.PREFIX[:-1]).decode("latin-1"),
                 # A gateway resends the call with this key if its link to a node fails.
                 idempotency_key=self._rng.randbytes(8).hex(),
@@ -178,11 +178,6 @@ def _allow(_request: Request, _route: RouteMatch, _principal: Principal) -> None
 def _reject(error: SubscriptionError) -> RequestRejected:
     headers = [*COMMON, (b"content-type", JSON), (b"cache-control", b"no-store")]
     return RequestRejected(Response(error_status(error.code), headers, schemas.encode_error(error)))
-
-
-def _bearer_token(request: Request) -> str:
-    scheme, _, credentials = request.headers.get(b"authorization", b"").decode("latin-1").partition(" ")
-    return credentials.strip() if scheme.lower() == "bearer" else ""
 
 
 async def _without_credentials(_request: Request, _route: RouteMatch) -> Principal:

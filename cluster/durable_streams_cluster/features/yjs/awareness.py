@@ -18,7 +18,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs.paths import BINARY, DEFAULT_AWARENESS, Document, check_awareness_name
-from durable_streams_cluster.features.yjs.requests import parse_query, require
+from durable_streams_cluster.features.yjs.requests import require
 from durable_streams_cluster.features.yjs.responses import METHODS, to_read_query
 from durable_streams_cluster.features.yjs.rooms import Rooms
 from durable_streams_cluster.http_api import caching, pages, requests, responses
@@ -84,7 +84,7 @@ class AwarenessHandler:
         return bool(marker_paths)
 
     async def _serve(self, request: Request, document: Document, principal: Principal) -> Response | None:
-        query = parse_query(request)
+        query = request.parse_query()
         check_awareness_name(query["awareness"])
         page = await self._streams.read(document.log_path, OffsetSentinel.NOW, 1)
         if not isinstance(page, Page):

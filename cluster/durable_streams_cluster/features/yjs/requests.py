@@ -1,7 +1,6 @@
-"""Authorization and query parsing that the document and awareness routes share."""
+"""The authorization check that the document and awareness routes share."""
 
-from collections.abc import Callable, Mapping
-from urllib.parse import parse_qsl
+from collections.abc import Callable
 
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.scopes import Operation
@@ -12,8 +11,3 @@ from durable_streams_cluster.http_api.extensions import Request
 def require(operation: Operation) -> Callable[[Request, Document, Principal], None]:
     """Return the authorization check of a route that needs ``operation`` on its document."""
     return lambda _request, document, principal: principal.check(operation, document.scope_path)
-
-
-def parse_query(request: Request) -> Mapping[str, str]:
-    """Return the query parameters. The last value of a repeated parameter wins."""
-    return dict(parse_qsl(request.query.decode("latin-1"), keep_blank_values=True))

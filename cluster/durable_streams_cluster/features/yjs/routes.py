@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService, parse_numeric_id
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
@@ -20,13 +19,8 @@ from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.features.yjs import paths
 from durable_streams_cluster.features.yjs.awareness import AwarenessHandler
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
-from durable_streams_cluster.features.yjs.requests import parse_query, require
-from durable_streams_cluster.features.yjs.responses import (
-    METHODS,
-    method_not_allowed,
-    to_read_query,
-    translate_error,
-)
+from durable_streams_cluster.features.yjs.requests import require
+from durable_streams_cluster.features.yjs.responses import METHODS, method_not_allowed, to_read_query, translate_error
 from durable_streams_cluster.features.yjs.writer import UpdateWriter
 from durable_streams_cluster.http_api import caching, codings, pages, requests, responses
 from durable_streams_cluster.http_api.codings import Selection
@@ -63,7 +57,6 @@ class YjsApi:
         streams: StreamService,
         writer: UpdateWriter,
         awareness: AwarenessHandler,
-        budget: ResponseBudget,
         limits: Limits,
         clock: Clock,
         metrics: Metrics,
@@ -72,7 +65,6 @@ class YjsApi:
         self._streams = streams
         self._writer = writer
         self._awareness = awareness
-        self._budget = budget
         self._limits = limits
         self._clock = clock
         self._metrics = metrics
@@ -126,7 +118,7 @@ class YjsApi:
     # -------------------------------------------------------------------------------------------------------- reads
 
     async def _read(self, request: Request, document: Document, principal: Principal) -> Response | None:
-        query = parse_query(request)
+        query = request.parse_query()
         offset = query.get("offset", "")
         if offset == SNAPSHOT:
             return await self._redirect_to_snapshot(document, query)
@@ -206,7 +198,7 @@ class YjsApi:
         await request.send({"type": "http.response.body", "body": b""})
 
     async def _start_response(self, request: Request, response: Response, *headers: tuple[bytes, bytes]) -> None:
-        self._budget.check(CHUNK_BYTES)
+        self._host.budget.check(CHUNK_BYTES)
         start = {"type": "http.response.start", "status": response.status, "headers": [*response.headers, *headers]}
         await request.send(start)
 
@@ -262,7 +254,7 @@ def _resolve(request: Request) -> tuple[str, Document]:
     document = paths.parse_document(request.path[len(paths.PREFIX) :])
     if request.method not in METHODS:
         raise RequestRejected(method_not_allowed())
-    kind = "awareness" if "awareness" in parse_query(request) else "document"
+    kind = "awareness" if "awareness" in request.parse_query() else "document"
     return f"yjs.{kind}.{request.method.lower()}", document
 
 
