@@ -27,7 +27,7 @@ _COMPUTED_CODES: Mapping[tuple[str, str], Collection[str]] = {
     # These pass on a code that is found where it originates.
     ("http_api.responses", "error.code"): (),
     ("http_server.connection", "code"): (),
-    ("features.proxy.routes", "error_code"): (),
+    ("features.proxy.errors", "error_code"): (),
     ("features.subscriptions.forwarding", "error.code"): (),
     ("features.subscriptions.servicer", "code"): (),
     # `blocks` runs this translation.

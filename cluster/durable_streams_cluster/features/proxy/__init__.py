@@ -8,10 +8,11 @@ cluster closes it if the recording process dies.
 - ``routes``, ``passthrough``, ``paths``: the ``/v1/proxy`` API and the ``/x/NAME`` routes.
 - ``openapi``: the description of both.
 - ``relay``: the upstream headers and unrecorded bodies that both send.
+- ``errors``: the proxy's own error responses.
 - ``manager``: the responses in flight.
 - ``recorder``: appends one body, exactly once, and renews its lease.
 - ``metadata``: the two streams of a response, and the rules for its outcome.
-- ``metrics``: the outcomes and the latency of upstream requests.
+- ``upstream``: sends upstream requests, and records their outcomes and latency.
 - ``signed_urls``: URLs that authorize reading and aborting one response.
 
 Upstream requests and their allowlist are in ``egress``. Only an enabled proxy may load them, because they import

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from random import Random
 from uuid import UUID
 
@@ -14,6 +14,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, OverQuota, ShuttingDown
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
+from durable_streams_cluster.egress.allowlist import Target
 from durable_streams_cluster.egress.client import UpstreamResponse
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy.metadata import (
@@ -23,6 +24,7 @@ from durable_streams_cluster.features.proxy.metadata import (
     StartRecord,
 )
 from durable_streams_cluster.features.proxy.recorder import ResponseRecorder
+from durable_streams_cluster.features.proxy.upstream import UpstreamCaller
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
@@ -38,11 +40,12 @@ QUOTA_PROBE_HEADERS = [("x", "x" * 2048)]
 
 
 class ResponseManager:
-    """The owner of this process's recorders and of its capacity for upstream requests."""
+    """The owner of this process's recorders, its upstream connections and its capacity for upstream requests."""
 
     def __init__(
         self,
         config: ProxyConfig,
+        upstream: UpstreamCaller,
         streams: StreamService,
         limits: Limits,
         clock: Clock,
@@ -50,6 +53,7 @@ class ResponseManager:
         supervisor: Supervisor,
     ) -> None:
         self._config = config
+        self._upstream = upstream
         self._streams = streams
         self._limits = limits
         self._clock = clock
@@ -66,8 +70,35 @@ class ResponseManager:
     def _new_id(self) -> str:
         return str(UUID(int=self._rng.getrandbits(128), version=4))
 
+    @contextlib.asynccontextmanager
+    async def request(
+        self,
+        principal: Principal,
+        auth: HttpAuthenticator,
+        method: str,
+        target: Target,
+        headers: RawHeaders,
+        body: bytes,
+    ) -> AsyncIterator[UpstreamResponse]:
+        """Admit and send an upstream request, and yield its response.
+
+        The block must either relay the response or pass it to ``start_recording``. An exception closes the response.
+
+        Raises:
+            Overloaded, OverQuota, ShuttingDown: The request was not sent.
+            RequestRejected: The request failed, or the response is a redirect.
+        """
+        with self._reserve_permit(principal):
+            await self._check_quota(principal, auth)
+            upstream = await self._upstream.request(method, target, headers, body)
+            try:
+                yield upstream
+            except BaseException:
+                upstream.close()
+                raise
+
     @contextlib.contextmanager
-    def reserve_permit(self, principal: Principal) -> Iterator[None]:
+    def _reserve_permit(self, principal: Principal) -> Iterator[None]:
         """Reserve capacity for one upstream request. Raises Overloaded or ShuttingDown.
 
         An owner gets another permit only while it holds fewer than are free. One owner can therefore take half of the
@@ -97,7 +128,7 @@ class ResponseManager:
         if not self._permits_by_owner[owner]:
             del self._permits_by_owner[owner]
 
-    async def check_quota(self, principal: Principal, auth: HttpAuthenticator) -> None:
+    async def _check_quota(self, principal: Principal, auth: HttpAuthenticator) -> None:
         """Check that the principal's quota allows another recording, before the upstream request is sent.
 
         Only the state machine knows the usage, so this creates an empty recording as a probe and deletes it. The check
@@ -123,7 +154,7 @@ class ResponseManager:
     async def start_recording(
         self, upstream: UpstreamResponse, headers: RawHeaders, principal: Principal, auth: HttpAuthenticator
     ) -> tuple[str, int]:
-        """Start recording a response body in the background. Call this inside ``reserve_permit``.
+        """Start recording a response body in the background. Call this inside ``request``.
 
         Args:
             upstream: The upstream response.
@@ -185,3 +216,4 @@ class ResponseManager:
         for task in remaining_tasks:
             task.cancel()
         await asyncio.gather(*remaining_tasks, return_exceptions=True)
+        await self._upstream.aclose()

@@ -5,8 +5,6 @@ A successful response is recorded to completion even if the client disconnects. 
 """
 
 import asyncio
-from collections.abc import Callable
-from contextlib import closing
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
 from durable_streams_cluster.api.live_cursor import LiveCursor
@@ -16,18 +14,13 @@ from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress import allowlist
 from durable_streams_cluster.egress import headers as forwarding
 from durable_streams_cluster.egress.allowlist import Target
-from durable_streams_cluster.egress.client import UpstreamClient, UpstreamResponse
+from durable_streams_cluster.egress.client import UpstreamResponse
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy import paths, relay
+from durable_streams_cluster.features.proxy.errors import proxy_error
 from durable_streams_cluster.features.proxy.manager import ResponseManager
 from durable_streams_cluster.features.proxy.metadata import CreateRejectedError, ResponseOutcome, body_path
-from durable_streams_cluster.features.proxy.routes import (
-    METHODS,
-    ProxyApi,
-    UpstreamCaller,
-    proxy_error,
-    require_proxy_scope,
-)
+from durable_streams_cluster.features.proxy.routes import METHODS, ProxyApi, require_proxy_scope
 from durable_streams_cluster.http_api.extensions import (
     ExtensionHost,
     HttpApi,
@@ -54,19 +47,14 @@ class PassthroughApi:
         host: ExtensionHost,
         responses: ResponseManager,
         streams: StreamService,
-        upstream_client: UpstreamClient,
-        page_bytes: Callable[[], int | None],
         metrics: Metrics,
     ) -> None:
-        """Create the API. ``page_bytes`` returns the current size limit of one read."""
         self._routes = dict(config.routes)
         self._max_bytes = config.max_bytes
         self._proxy = proxy
         self._host = host
         self._responses = responses
         self._streams = streams
-        self._upstream = UpstreamCaller(upstream_client)
-        self._page_bytes = page_bytes
         self._metrics = metrics
 
     def build_api(self) -> HttpApi[None]:
@@ -82,22 +70,14 @@ class PassthroughApi:
     async def _relay(self, request: Request, principal: Principal) -> None:
         target = self._resolve_target(request)
         body = await self._host.read_body(request, principal, is_forwarded=True)
-        with self._responses.reserve_permit(principal):
-            await self._responses.check_quota(principal, self._host.auth)
-            upstream = await self._upstream.request(
-                request.method, target, forwarding.passthrough_request_headers(request.scope["headers"]), body
-            )
+        auth, request_headers = self._host.auth, forwarding.passthrough_request_headers(request.scope["headers"])
+        async with self._responses.request(principal, auth, request.method, target, request_headers, body) as upstream:
             upstream_headers = forwarding.response_headers(upstream.headers)
-            try:
-                response_id, locations = await self._try_recording(request, upstream, upstream_headers, principal)
-            except BaseException:
-                upstream.close()
-                raise
+            response_id, locations = await self._try_recording(request, upstream, upstream_headers, principal)
             relayed = relay.rename_reserved(upstream_headers, is_passthrough=True)
             headers = [*COMMON, SANDBOX, *relay.expose([*locations, *relayed])]
             if response_id is None:  # No recorder takes over the permit, and the upstream connection stays in use.
-                with closing(upstream):
-                    await relay.send_unrecorded(upstream, upstream.status, headers, request.send, self._max_bytes)
+                await relay.send_unrecorded(upstream, upstream.status, headers, request.send, self._max_bytes)
                 return
         await request.send({"type": "http.response.start", "status": upstream.status, "headers": headers})
         await self._send_recorded_body(response_id, request.receive, request.send)
@@ -160,7 +140,7 @@ class PassthroughApi:
             with LiveCursor(self._streams, body_path(response_id), OffsetSentinel.START) as cursor:
                 disconnect.add_done_callback(lambda _: cursor.cancel())
                 while True:
-                    page = await cursor.read(self._page_bytes())
+                    page = await cursor.read(self._host.budget.page_bytes())
                     if not isinstance(page, Page):
                         raise ResponseAborted
                     if page.records:

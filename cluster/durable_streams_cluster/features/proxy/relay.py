@@ -1,5 +1,7 @@
 """Relaying of upstream responses to clients, without letting an upstream server act in the proxy's name."""
 
+from contextlib import closing
+
 from durable_streams_cluster.egress.client import UpstreamResponse
 from durable_streams_cluster.egress.errors import UpstreamError
 from durable_streams_cluster.egress.headers import RawHeaders
@@ -27,18 +29,19 @@ def expose(headers: RawHeaders) -> list[Header]:
 async def send_unrecorded(
     upstream: UpstreamResponse, status: int, headers: RawHeaders, send: Send, max_bytes: int
 ) -> None:
-    """Send a response whose body comes directly from the upstream connection.
+    """Send a response whose body comes directly from the upstream connection, and close ``upstream``.
 
     Raises:
         ResponseAborted: The upstream body is incomplete, or larger than ``max_bytes``.
     """
-    await send({"type": "http.response.start", "status": status, "headers": headers})
-    try:
-        async for chunk in upstream.iter_chunks():
-            max_bytes -= len(chunk)
-            if max_bytes < 0:
-                raise ResponseAborted
-            await send({"type": "http.response.body", "body": chunk, "more_body": True})
-    except UpstreamError:
-        raise ResponseAborted from None
-    await send({"type": "http.response.body", "body": b""})
+    with closing(upstream):
+        await send({"type": "http.response.start", "status": status, "headers": headers})
+        try:
+            async for chunk in upstream.iter_chunks():
+                max_bytes -= len(chunk)
+                if max_bytes < 0:
+                    raise ResponseAborted
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+        except UpstreamError:
+            raise ResponseAborted from None
+        await send({"type": "http.response.body", "body": b""})

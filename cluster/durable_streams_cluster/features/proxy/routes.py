@@ -1,7 +1,6 @@
 """The ``/v1/proxy`` API: create, read, abort and delete proxied responses (PROXY_PROTOCOL 4 to 7)."""
 
 from collections.abc import Mapping
-from contextlib import closing
 from uuid import UUID
 
 from durable_streams_cluster.auth.credential_ref import PROXY_SECRET_CREDENTIAL
@@ -12,10 +11,10 @@ from durable_streams_cluster.common.errors import ClusterError, Forbidden
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress import headers as forwarding
 from durable_streams_cluster.egress.allowlist import Allowlist, Target
-from durable_streams_cluster.egress.client import UpstreamClient, UpstreamResponse
-from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout
+from durable_streams_cluster.egress.client import UpstreamResponse
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy import paths, relay, signed_urls
+from durable_streams_cluster.features.proxy.errors import NO_UPSTREAM_RESPONSE, proxy_error
 from durable_streams_cluster.features.proxy.manager import ResponseManager
 from durable_streams_cluster.features.proxy.metadata import (
     BINARY_TYPE,
@@ -27,11 +26,10 @@ from durable_streams_cluster.features.proxy.metadata import (
 )
 from durable_streams_cluster.features.proxy.signed_urls import SignatureStatus
 from durable_streams_cluster.http_api import requests
-from durable_streams_cluster.http_api import responses as status
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, Message, Request, RequestRejected, Route
 from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.http_api.requests import ReadMode
-from durable_streams_cluster.http_api.responses import CLOSED, Header, Response
+from durable_streams_cluster.http_api.responses import CLOSED, Header, Response, integer_header
 
 METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
 _RESPONSE_ROUTES: Mapping[str, str] = {
@@ -42,37 +40,19 @@ _RESPONSE_ROUTES: Mapping[str, str] = {
 }
 """Names of the routes of one response, by method."""
 _NO_STORE = (b"cache-control", b"no-store")
-_NO_UPSTREAM_RESPONSE = ((b"upstream-status", b"502"), (b"upstream-content-type", b"application/json"))
-"""The headers of the proxy's own 502. The official client throws an exception if they are missing."""
 _DELETED_RESPONSE_PRINCIPAL = Principal(Scopes([PROXY]), PolicyEpoch(), UsageCounters())
 """The principal of a valid signed URL whose response no longer exists. A read gets 404, and an abort has no effect."""
-
-
-def proxy_error(
-    status_code: int, error_code: str, message: str, headers: tuple[Header, ...] = (), field: str | None = None
-) -> RequestRejected:
-    """Build an error with a JSON body (PROXY_PROTOCOL 11). ``field`` names the invalid header or parameter."""
-    details = {} if field is None else {"field": field}
-    return RequestRejected(status.problem(status_code, error_code, message, headers, **details))
 
 
 class ProxyApi:
     """The routes under ``/v1/proxy``. Their target is a response ID."""
 
-    def __init__(
-        self,
-        config: ProxyConfig,
-        host: ExtensionHost,
-        responses: ResponseManager,
-        upstream_client: UpstreamClient,
-        clock: Clock,
-    ) -> None:
+    def __init__(self, config: ProxyConfig, host: ExtensionHost, responses: ResponseManager, clock: Clock) -> None:
         self._secrets = config.secrets
         self._max_bytes = config.max_bytes
         self._allowlist = Allowlist(config.allow)
         self._host = host
         self._responses = responses
-        self._upstream = UpstreamCaller(upstream_client)
         self._clock = clock
 
     def build_api(self) -> HttpApi[str]:
@@ -132,28 +112,19 @@ class ProxyApi:
     # ------------------------------------------------------------------------------------------------------- responses
 
     async def _create(self, request: Request, _response_id: str, principal: Principal) -> Response | None:
-        raw_headers = request.scope["headers"]
-        method, target = self._parse_upstream_request(raw_headers)
+        method, target = self._parse_upstream_request(request.scope["headers"])
         body = await self._host.read_body(request, principal, is_forwarded=True)
-        with self._responses.reserve_permit(principal):
-            await self._responses.check_quota(principal, self._host.auth)
-            upstream = await self._upstream.request(method, target, forwarding.proxy_request_headers(raw_headers), body)
+        auth, request_headers = self._host.auth, forwarding.proxy_request_headers(request.scope["headers"])
+        async with self._responses.request(principal, auth, method, target, request_headers, body) as upstream:
             headers = forwarding.response_headers(upstream.headers)
             if upstream.status >= 300:
-                with closing(upstream):
-                    await self._send_upstream_error(request, upstream, headers)
+                await self._send_upstream_error(request, upstream, headers)
                 return None
             try:
-                response_id, expires_s = await self._responses.start_recording(
-                    upstream, headers, principal, self._host.auth
-                )
+                response_id, expires_s = await self._responses.start_recording(upstream, headers, principal, auth)
             except (ClusterError, CreateRejectedError) as error:
-                upstream.close()
                 message = f"failed to store the response: {error}"
-                raise proxy_error(502, "STORAGE_ERROR", message, _NO_UPSTREAM_RESPONSE) from None
-            except BaseException:
-                upstream.close()
-                raise
+                raise proxy_error(502, "STORAGE_ERROR", message, NO_UPSTREAM_RESPONSE) from None
         location = (b"location", self.signed_url(request, response_id, expires_s))
         return Response(201, [*COMMON, location, _NO_STORE, *_describe_upstream(upstream.status, headers)])
 
@@ -234,28 +205,6 @@ class ProxyApi:
         return metadata
 
 
-class UpstreamCaller:
-    """A wrapper for the upstream client that converts its failures and redirects to ``RequestRejected``."""
-
-    def __init__(self, upstream_client: UpstreamClient) -> None:
-        self._client = upstream_client
-
-    async def request(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> UpstreamResponse:
-        """Send a request and return as soon as the response headers arrive."""
-        try:
-            upstream = await self._client.request(method, target, headers, body)
-        except UpstreamTimeout as error:
-            raise proxy_error(504, "UPSTREAM_TIMEOUT", str(error)) from None
-        except UpstreamError as error:
-            raise proxy_error(502, "UPSTREAM_ERROR", str(error), _NO_UPSTREAM_RESPONSE) from None
-        # Following a redirect would bypass the allowlist (PROXY_PROTOCOL 6.1). Relaying it would let the upstream
-        # server direct the client's request, with its credentials, at this server's other routes.
-        if 300 <= upstream.status < 400 and upstream.status != 304:
-            upstream.close()
-            raise proxy_error(400, "REDIRECT_NOT_ALLOWED", "redirects are not followed", field="Upstream-URL")
-        return upstream
-
-
 def require_proxy_scope(_request: Request, _target: object, principal: Principal) -> None:
     """Authorize a request to any route of the proxy."""
     principal.check_proxy()
@@ -291,7 +240,7 @@ def _content_type(headers: RawHeaders) -> bytes:
 def _describe_upstream(status_code: int, headers: RawHeaders) -> list[Header]:
     """Return the headers that carry the status and the headers of an upstream response."""
     return [
-        status.integer_header(b"upstream-status", status_code),
+        integer_header(b"upstream-status", status_code),
         (b"upstream-content-type", _content_type(headers)),
         *relay.expose(relay.rename_reserved(headers)),
     ]

@@ -20,19 +20,9 @@ def _build(context: NodeContext | GatewayContext) -> Contribution:
         return Contribution(http=[lambda _: routes])
     # These modules load aiohttp and ada-url, which a server without a proxy does not need.
     from durable_streams_cluster.egress.client import HttpUpstreamClient
-    from durable_streams_cluster.features.proxy.service import ProxyService
+    from durable_streams_cluster.features.proxy.service import build_proxy
 
-    proxy = ProxyService(
-        config,
-        streams=context.streams,
-        upstream_client=HttpUpstreamClient(config.max_requests),
-        limits=context.config.limits,
-        clock=context.clock,
-        rng=context.rng,
-        supervisor=context.supervisor,
-        metrics=context.metrics,
-    )
-    return Contribution(http=[proxy.http_routes], on_drain=[proxy.finish])
+    return build_proxy(context, HttpUpstreamClient(config.max_requests))
 
 
 FEATURE = Feature(on_node=_build, on_gateway=_build)

@@ -13,11 +13,12 @@ from durable_streams_cluster.egress.client import UpstreamResponse
 from durable_streams_cluster.egress.errors import UpstreamError
 from durable_streams_cluster.egress.headers import RawHeaders
 from durable_streams_cluster.features.proxy import signed_urls
-from durable_streams_cluster.features.proxy.service import ProxyService
+from durable_streams_cluster.features.proxy.service import build_proxy
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.support import asgi
 from tests.support.asgi import Exchange
+from tests.support.feature_context import node_context
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World, settle
 
@@ -92,16 +93,11 @@ class ProxyProcess:
     ) -> None:
         self.upstream = FakeUpstreamClient(*responses)
         self.metrics = Metrics(world.clock)
-        self.proxy = ProxyService(
-            replace(CONFIG, **config),
-            streams=world.streams,
-            supervisor=Supervisor(Metrics()),
-            metrics=self.metrics,
-            upstream_client=self.upstream,
-            limits=world.limits,
-            clock=world.clock,
-            rng=Random(seed),
-        )
+        context = node_context(world, seed)
+        settings = replace(context.config, proxy=replace(CONFIG, **config))
+        context = replace(context, config=settings, supervisor=Supervisor(Metrics()), metrics=self.metrics)
+        proxy = build_proxy(context, self.upstream)
+        [self.finish] = proxy.on_drain
         self.app = http_app(
             world.streams,
             world.limits,
@@ -109,7 +105,7 @@ class ProxyProcess:
             self.metrics,
             rng=Random(seed),
             authenticator=authenticator,
-            extensions=[self.proxy.http_routes],
+            extensions=proxy.http,
         )
 
     async def request(self, request: str) -> Exchange:

@@ -185,7 +185,7 @@ async def test_shutdown_completes_or_fails_responses_in_flight() -> None:
     proxy, peer = ProxyProcess(world, fast, slow), ProxyProcess(world, seed=2)
     urls = [await proxy.create_response(), await proxy.create_response()]
     proxy.app.drain()
-    shutdown = asyncio.ensure_future(proxy.proxy.finish(10))
+    shutdown = asyncio.ensure_future(proxy.finish(10))
     await asyncio.sleep(5)
     fast.emit(b" more").end()
     assert (await proxy.request("POST /v1/proxy")).status == 401

@@ -1,16 +1,13 @@
 """Tests of the scopes that document requests require, and that the base API cannot bypass them."""
 
 import asyncio
-from random import Random
 
 import pytest
 
-from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.features.interface import NodeContext
 from durable_streams_cluster.features.yjs.wiring import FEATURE
-from durable_streams_cluster.routing.calls import SingleShardCalls
 from tests.cluster.http_api.test_auth import AuthenticatedApp
 from tests.support import asgi
+from tests.support.feature_context import node_context
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import World, settle, start_node
 
@@ -24,21 +21,7 @@ class AuthenticatedYjsApp(AuthenticatedApp):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        context = NodeContext(
-            authenticator=None,
-            config=Config.from_arguments({"in-memory": True}),
-            streams=world.streams,
-            local=world.streams,
-            shards=SingleShardCalls(),
-            group=world.driver.group,
-            base_url=str,
-            clock=world.clock,
-            rng=Random(1),
-            metrics=world.metrics,
-            supervisor=world.driver.supervisor,
-            publish=lambda *_: None,
-        )
-        routes = FEATURE.on_node(context).http
+        routes = FEATURE.on_node(node_context(world)).http
         self.app = http_app(
             world.streams, world.limits, world.clock, world.metrics, authenticator=self.authenticator, extensions=routes
         )

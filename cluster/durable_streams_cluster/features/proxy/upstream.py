@@ -1,4 +1,4 @@
-"""Prometheus metrics of the proxy's requests to upstream servers."""
+"""The proxy's requests to upstream servers, and their metrics."""
 
 from collections.abc import Callable, Iterator
 
@@ -6,6 +6,7 @@ from durable_streams_cluster.egress.allowlist import Target
 from durable_streams_cluster.egress.client import UpstreamClient, UpstreamResponse
 from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout, UpstreamUnreachable
 from durable_streams_cluster.egress.headers import RawHeaders
+from durable_streams_cluster.features.proxy.errors import NO_UPSTREAM_RESPONSE, proxy_error
 from durable_streams_cluster.telemetry.metrics import EXTERNAL_BUCKETS_S, Histogram, Metric, counter
 
 _STATUS_CLASSES = {2: "2xx", 3: "3xx", 4: "4xx", 5: "5xx"}
@@ -13,8 +14,8 @@ _FAILURES: dict[type[UpstreamError], str] = {UpstreamUnreachable: "unreachable",
 _OTHER_FAILURE = "error"
 
 
-class MeteredUpstreamClient:
-    """An ``UpstreamClient`` that records the outcome and the latency of each request of another one."""
+class UpstreamCaller:
+    """A wrapper for an ``UpstreamClient`` that records metrics, and converts failures and redirects to HTTP errors."""
 
     def __init__(self, client: UpstreamClient, monotonic_ns: Callable[[], int]) -> None:
         self._client = client
@@ -23,14 +24,21 @@ class MeteredUpstreamClient:
         self._seconds = Histogram(EXTERNAL_BUCKETS_S)
 
     async def request(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> UpstreamResponse:
-        """Send a request and return as soon as the response headers arrive. Raises UpstreamError."""
+        """Send a request and return as soon as the response headers arrive. Raises RequestRejected."""
         try:
             with self._seconds.time(self._monotonic_ns):
                 response = await self._client.request(method, target, headers, body)
         except UpstreamError as error:
             self._outcomes[_FAILURES.get(type(error), _OTHER_FAILURE)] += 1
-            raise
+            if isinstance(error, UpstreamTimeout):
+                raise proxy_error(504, "UPSTREAM_TIMEOUT", str(error)) from None
+            raise proxy_error(502, "UPSTREAM_ERROR", str(error), NO_UPSTREAM_RESPONSE) from None
         self._outcomes[_STATUS_CLASSES.get(response.status // 100, _OTHER_FAILURE)] += 1
+        # Following a redirect would bypass the allowlist (PROXY_PROTOCOL 6.1). Relaying it would let the upstream
+        # server direct the client's request, with its credentials, at this server's other routes.
+        if 300 <= response.status < 400 and response.status != 304:
+            response.close()
+            raise proxy_error(400, "REDIRECT_NOT_ALLOWED", "redirects are not followed", field="Upstream-URL")
         return response
 
     async def aclose(self) -> None:
