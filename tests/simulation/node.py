@@ -248,7 +248,7 @@ class NodeProcess:
         return replace(feature, on_node=self._build_subscriptions) if feature is subscriptions.FEATURE else feature
 
     def _build_subscriptions(self, context: NodeContext) -> Contribution:
-        components = subscriptions.build_components(context, SimWebhookClient(self))
+        components = subscriptions.SubscriptionComponents(context, SimWebhookClient(self))
         self.subscriptions = JsonHandler(components.api)
         return subscriptions.contribute(context, components)
 

@@ -95,6 +95,10 @@ class WebhookResponse(NamedTuple):
 class WebhookSender(Protocol):
     """Sender of webhook requests."""
 
+    def is_allowed(self, url: str) -> bool:
+        """Return whether webhooks may be sent to a URL."""
+        ...
+
     def normalized_host(self, url: str) -> str:
         """Return the normalized host of a URL, so that different spellings share one concurrency limit."""
         ...

@@ -91,7 +91,7 @@ class SubscriptionService:
         pacer: Pacer,
         clock: Clock,
         rng: Random,
-        public_url: str = "",
+        public_url: str,
     ) -> None:
         """Create the service.
 

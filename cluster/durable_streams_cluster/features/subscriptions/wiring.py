@@ -3,14 +3,7 @@
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Protocol
 
-from durable_streams_cluster.api.interface import StreamService
-from durable_streams_cluster.api.shards import ShardCalls
-from durable_streams_cluster.auth.authenticator import Authenticator
-from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.subscriptions import dispatcher, openapi
 from durable_streams_cluster.features.subscriptions.authorization import SubscriptionAuthorizer
@@ -38,42 +31,16 @@ from durable_streams_cluster.features.subscriptions.webhooks import WebhookClien
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpRoutes
 from durable_streams_cluster.routing.write_queue import TIMEOUT_MARGIN_S
-from durable_streams_cluster.service.local import LocalStreamService
-from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Task
-
-
-class AllowlistedWebhookSender(dispatcher.WebhookSender, Protocol):
-    """A webhook sender that also checks URLs against an allowlist."""
-
-    def is_allowed(self, url: str) -> bool:
-        """Return whether webhooks may be sent to a URL."""
-        ...
 
 
 class SubscriptionComponents:
     """The subscription components that run on a node."""
 
-    def __init__(
-        self,
-        group: GroupHandle,
-        streams: LocalStreamService,
-        sender: AllowlistedWebhookSender,
-        authenticator: Authenticator | None,
-        limits: Limits,
-        clock: Clock,
-        rng: Random,
-        metrics: Metrics,
-        *,
-        router: StreamService,
-        shards: ShardCalls,
-        public_url: str = "",
-    ) -> None:
-        """Build the components.
-
-        ``streams`` serves this node's shard, and ``router`` all shards. ``rng`` must be cryptographically secure.
-        ``public_url`` is the configured URL prefix of streams, if any.
-        """
+    def __init__(self, context: NodeContext, sender: dispatcher.WebhookSender) -> None:
+        """Build the components of a node whose webhooks go to ``sender``."""
+        group, streams, shards = context.group, context.local, context.shards
+        config, clock, rng = context.config, context.clock, context.rng
         pacer = Pacer()
         index = self.index = SubscriptionIndex(group, streams, shards, pacer)
         watches = WatchClient(shards, index, group.supervisor, rng)
@@ -88,14 +55,14 @@ class SubscriptionComponents:
             pacer=pacer,
             clock=clock,
             rng=rng,
-            public_url=public_url,
+            public_url="" if config.public_url is None else config.public_url + paths.PREFIX[:-1].decode(),
         )
         copy_path = local_path(shards, "signing-key-copies") if shards.shard != 0 else None
-        keys = Keyring(router, clock.wall_ms, rng.randbytes, copy_path)
-        authorizer = SubscriptionAuthorizer(authenticator, pacer)
+        keys = Keyring(context.streams, clock.wall_ms, rng.randbytes, copy_path)
+        authorizer = SubscriptionAuthorizer(context.authenticator, pacer)
         wake_dispatcher = dispatcher.WakeDispatcher(
             group=group,
-            streams=router,
+            streams=context.streams,
             wake_streams=wake_streams,
             service=service,
             authorizer=authorizer,
@@ -104,10 +71,10 @@ class SubscriptionComponents:
             sender=sender,
             clock=clock,
             rng=rng,
-            metrics=metrics,
+            metrics=context.metrics,
         )
-        if authenticator is not None:
-            authenticator.on_change.append(wake_dispatcher.on_policy_change)
+        if context.authenticator is not None:
+            context.authenticator.on_change.append(wake_dispatcher.on_policy_change)
         self.api: SubscriptionApi = LocalSubscriptions(
             service=service,
             authorizer=authorizer,
@@ -115,7 +82,7 @@ class SubscriptionComponents:
             keys=keys,
             wake_streams=wake_streams,
             is_webhook_allowed=sender.is_allowed,
-            max_path_bytes=limits.max_path_bytes,
+            max_path_bytes=config.limits.max_path_bytes,
             clock=clock,
         )
         compactor = SubscriptionLogCompactor(group, index)
@@ -128,7 +95,7 @@ class SubscriptionComponents:
         }
         """Background tasks that run from node startup until they are cancelled."""
         if shards.slots.shard_count > 1:
-            self.api = ShardedSubscriptions(self.api, shards, limits.max_path_bytes)
+            self.api = ShardedSubscriptions(self.api, shards, config.limits.max_path_bytes)
             index.on_target.append(watches.on_target)
             self.tasks |= {
                 WATCH_TASK: watches.run,
@@ -143,25 +110,6 @@ def http_routes(handler: JsonHandler, rng: Random, host: ExtensionHost) -> HttpR
     return HttpRoutes(apis={paths.CONTROL_PREFIX: api}, description=openapi.SECTION)
 
 
-def build_components(context: NodeContext, sender: AllowlistedWebhookSender) -> SubscriptionComponents:
-    """Build the components of a node whose webhooks go to ``sender``."""
-    config = context.config
-    url = "" if config.public_url is None else config.public_url + paths.PREFIX[:-1].decode()
-    return SubscriptionComponents(
-        context.group,
-        context.local,
-        sender,
-        context.authenticator,
-        config.limits,
-        context.clock,
-        context.rng,
-        context.metrics,
-        router=context.streams,
-        shards=context.shards,
-        public_url=url,
-    )
-
-
 def contribute(context: NodeContext, components: SubscriptionComponents) -> Contribution:
     """Return the APIs and the background tasks of a node's components."""
     return Contribution(
@@ -174,7 +122,7 @@ def contribute(context: NodeContext, components: SubscriptionComponents) -> Cont
 
 def _on_node(context: NodeContext) -> Contribution:
     webhooks = WebhookClient(context.config.webhooks)
-    return replace(contribute(context, build_components(context, webhooks)), on_close=[webhooks.aclose])
+    return replace(contribute(context, SubscriptionComponents(context, webhooks)), on_close=[webhooks.aclose])
 
 
 def _on_gateway(context: GatewayContext) -> Contribution:

@@ -20,6 +20,7 @@ from durable_streams_cluster.features.subscriptions.signing import Key, Keyring
 from durable_streams_cluster.features.subscriptions.wiring import SubscriptionComponents
 from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.streams.commands import Append, Create
+from tests.support.feature_context import node_context
 from tests.support.virtual_time_node import World, start_node
 
 BASE_URL = "http://node.test/v1/stream"
@@ -71,10 +72,9 @@ class SubscriptionNode:
         """URL, headers and decoded body of each request that the webhook received."""
         self.webhook_handler: Callable[[dict[str, Any]], Awaitable[WebhookResponse]] = respond_done
         self._request_ids = count(100 * seed)
-        dependencies = _FakeSender(self), authenticator, world.limits, world.clock, Random(seed), world.metrics
-        components = SubscriptionComponents(
-            world.driver.group, world.streams, *dependencies, router=self.streams, shards=shards or SingleShardCalls()
-        )
+        context = node_context(world, seed)
+        context = replace(context, authenticator=authenticator, streams=self.streams, shards=shards or context.shards)
+        components = SubscriptionComponents(context, _FakeSender(self))
         self.index, self.api = components.index, components.api
         self.handler = JsonHandler(self.api)
         self.tasks = [
