@@ -113,10 +113,6 @@ class _Forwarder(ABC):
         lease = replace(lease, generation=_clamp_to_int64(lease.generation))
         return await self._write(lease.subscription, ACK, (lease, list(acks), idempotency_key, done), idempotency_key)
 
-    async def release(self, lease: SubscriptionLeaseRef, idempotency_key: str) -> None:
-        """Forward the release."""
-        await self.ack(lease, (), idempotency_key, done=True)
-
     async def verify_token(self, name: str, token: str) -> None:
         """Forward the check."""
         await self._read(name, VERIFY_TOKEN, (name, token))

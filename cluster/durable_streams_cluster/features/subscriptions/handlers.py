@@ -237,10 +237,6 @@ class LocalSubscriptions:
         validation.check_acks(acks, self._max_path_bytes)
         return await self._service.ack(lease, token_generation, acks, idempotency_key, self._check_worker, done=done)
 
-    async def release(self, lease: SubscriptionLeaseRef, idempotency_key: str) -> None:
-        """End the lease without acknowledging anything."""
-        await self.ack(lease, (), idempotency_key, done=True)
-
     async def verify_token(self, name: str, token: str) -> None:
         """Check that a worker token is for the current lease, and charge one request to the credential behind it."""
         generation = await self._token_generation(name, token)

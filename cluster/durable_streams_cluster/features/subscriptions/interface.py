@@ -72,11 +72,10 @@ class SubscriptionApi(Protocol):
     async def ack(
         self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], idempotency_key: str, *, done: bool
     ) -> bool:
-        """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending."""
-        ...
+        """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending.
 
-    async def release(self, lease: SubscriptionLeaseRef, idempotency_key: str) -> None:
-        """End the lease without acknowledging anything."""
+        A release is a call with ``done`` and without ``acks``.
+        """
         ...
 
     async def verify_token(self, name: str, token: str) -> None:

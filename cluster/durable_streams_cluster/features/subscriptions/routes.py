@@ -104,7 +104,7 @@ class JsonHandler:
                     return 200, schemas.encode_ack_response(
                         next_wake=await api.ack(lease, body.stream_acks(), key, done=body.done)
                     )
-                await api.release(lease, key)
+                await api.ack(lease, (), key, done=True)
             case "keys":
                 return 200, schemas.encode_jwks(await api.signing_keys())
         return 204, b""

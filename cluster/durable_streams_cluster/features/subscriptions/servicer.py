@@ -107,7 +107,7 @@ class SubscriptionsServicer:
         return pb.AckResponse(next_wake=next_wake)
 
     async def _release(self, _: Principal, request: pb.ReleaseRequest) -> pb.ReleaseResponse:
-        await self._api.release(_decode_lease(request.lease), request.idempotency_key)
+        await self._api.ack(_decode_lease(request.lease), (), request.idempotency_key, done=True)
         return pb.ReleaseResponse()
 
     async def _list_signing_keys(self, _: Principal, __: pb.ListSigningKeysRequest) -> pb.ListSigningKeysResponse:
