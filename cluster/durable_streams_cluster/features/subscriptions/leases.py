@@ -65,54 +65,33 @@ def start_wake(lease: SubscriptionLease, wake_id: str, now_ms: int) -> Subscript
     return SubscriptionLease(lease.generation + 1, Wake(wake_id, now_ms))
 
 
-def claim(
-    lease: SubscriptionLease,
-    worker: str,
-    wake_id: str,
-    now_ms: int,
-    ttl_ms: int,
-    *,
-    has_pending: bool,
-    idempotency_key: str,
-    claimant: CredentialRef,
-) -> SubscriptionLease:
+def claim(lease: SubscriptionLease, requested: Wake, now_ms: int, *, has_pending: bool) -> SubscriptionLease:
     """Grant the lease to a worker (PROTOCOL 7.2).
+
+    A retry of a granted claim, which has the same ``claim_key``, succeeds again, because the worker may not have
+    received the first response.
 
     Args:
         lease: The current lease.
-        worker: Name of the claiming worker.
-        wake_id: ID for the new wake, used only if there is no unclaimed wake.
+        requested: The wake as the worker would hold it. Its ID is used only if there is no unclaimed wake.
         now_ms: Current cluster time.
-        ttl_ms: Duration of the lease.
         has_pending: Whether the subscription has pending work.
-        idempotency_key: Idempotency key of the request. A retry of a granted claim succeeds again, because the
-            worker may not have received the first response.
-        claimant: The credential of the request.
 
     Raises:
         SubscriptionError: ``ALREADY_CLAIMED`` or ``NO_PENDING_WORK``.
     """
     wake = lease.wake
     if wake is not None and wake.holder is not None and now_ms < wake.due_ms:
-        if idempotency_key and wake.claim_key == idempotency_key:
+        if requested.claim_key and wake.claim_key == requested.claim_key:
             # The worker starts only now, so it gets a full TTL.
-            return replace(lease, wake=replace(wake, due_ms=now_ms + ttl_ms))
-        raise SubscriptionError(
-            "ALREADY_CLAIMED",
-            f"lease is held by worker {wake.holder!r}",
-            holder=wake.holder,
-            generation=lease.generation,
-        )
+            return replace(lease, wake=replace(wake, due_ms=requested.due_ms))
+        message = f"lease is held by worker {wake.holder!r}"
+        raise SubscriptionError("ALREADY_CLAIMED", message, holder=wake.holder, generation=lease.generation)
     if not has_pending:
         raise SubscriptionError("NO_PENDING_WORK", "subscription has no pending work")
     if wake is None or wake.holder is not None:
-        return SubscriptionLease(
-            lease.generation + 1, Wake(wake_id, now_ms + ttl_ms, worker, claim_key=idempotency_key, claimant=claimant)
-        )
-    return SubscriptionLease(
-        lease.generation,
-        replace(wake, holder=worker, due_ms=now_ms + ttl_ms, claim_key=idempotency_key, claimant=claimant),
-    )
+        return SubscriptionLease(lease.generation + 1, requested)
+    return SubscriptionLease(lease.generation, replace(requested, id=wake.id, attempts=wake.attempts))
 
 
 def check_not_fenced(lease: SubscriptionLease, generation: int, wake_id: str) -> Wake:

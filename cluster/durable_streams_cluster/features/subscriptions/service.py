@@ -282,26 +282,16 @@ class SubscriptionService:
                 )
             has_pending, ttl_ms = self.index.has_pending(subscription), spec.lease_ttl_ms
             is_complete = is_flushed and subscription is flushed and subscription.remote_resets == remote_resets
+            now_ms = self.now_ms()
+            requested = leases.Wake(wake_id, now_ms + ttl_ms, worker, claim_key=idempotency_key, claimant=claimant)
             try:
-                lease = leases.claim(
-                    subscription.lease,
-                    worker,
-                    wake_id,
-                    self.now_ms(),
-                    ttl_ms,
-                    has_pending=has_pending,
-                    idempotency_key=idempotency_key,
-                    claimant=claimant,
-                )
+                lease = leases.claim(subscription.lease, requested, now_ms, has_pending=has_pending)
             except SubscriptionError as error:
                 if error.code == "NO_PENDING_WORK" and not is_complete and self.watches.is_watching(subscription):
                     raise Unavailable("found no pending work, but not every shard has reported its streams") from None
                 raise
-            return Change(lease=lease) if lease != subscription.lease else None, (
-                lease,
-                self.pending_streams(subscription),
-                ttl_ms,
-            )
+            change = Change(lease=lease) if lease != subscription.lease else None
+            return change, (lease, self.pending_streams(subscription), ttl_ms)
 
         # Use a linearizable read, so that the pending work includes every append that completed before this claim.
         stream_count = self.count_work(self.index.by_name.get(name))
@@ -461,10 +451,7 @@ class SubscriptionService:
         subscription in between. ``stream_count`` is the number of streams that ``decide`` looks up, for pacing.
         """
         # Serialize the changes on this node. Otherwise, most concurrent attempts would conflict and be wasted.
-        lock = self._locks.get(name)
-        if lock is None:
-            lock = self._locks[name] = asyncio.Lock()
-        async with lock:
+        async with self._locks.setdefault(name, asyncio.Lock()):
             return await self._update_with_retries(name, decide, authorize, stream_count, linearizable=linearizable)
 
     async def _update_with_retries(
@@ -547,7 +534,7 @@ def _append_command(log_path: str, change: Change, offset: Offset, write_id: str
     matches the pattern. Any other change replaces earlier state, which compaction then discards.
     """
     if write_id:
-        change = Change(change.reset, change.definition, change.lease, change.links, write_id)
+        change = replace(change, write_id=write_id)
     return Append(log_path, JSON, encode(change), False, None, None, offset, is_quota_exempt=not is_growth)
 
 

@@ -20,104 +20,55 @@ def capture_error(call: object) -> SubscriptionError:
     return caught.value
 
 
+def claim(
+    lease: SubscriptionLease, worker: str, wake_id: str, now_ms: int, *, has_pending: bool = True, key: str = ""
+) -> SubscriptionLease:
+    requested = Wake(wake_id, now_ms + TTL_MS, worker, claim_key=key, claimant=ANONYMOUS_CREDENTIAL)
+    return leases.claim(lease, requested, now_ms, has_pending=has_pending)
+
+
 def test_wake_lifecycle() -> None:
     lease = leases.start_wake(SubscriptionLease(), "w1", 10)
     assert lease == SubscriptionLease(1, Wake("w1", 10))
-    lease = leases.claim(
-        lease, "Ada", "w2", 20, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
-    )
+    lease = claim(lease, "Ada", "w2", 20)
     assert lease == SubscriptionLease(1, Wake("w1", 20 + TTL_MS, "Ada", claimant=ANONYMOUS_CREDENTIAL)), (
         "the claim takes the existing wake"
     )
-    error = capture_error(
-        lambda: leases.claim(
-            lease, "Grace", "w2", 30, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
-        )
-    )
+    error = capture_error(lambda: claim(lease, "Grace", "w2", 30))
     assert (error.code, error.holder, error.generation) == ("ALREADY_CLAIMED", "Ada", 1)
     assert leases.check_not_fenced(lease, 1, "w1").holder == "Ada"
     lease = leases.renew(lease, 500, TTL_MS)
     assert lease.wake == Wake("w1", 500 + TTL_MS, "Ada", claimant=ANONYMOUS_CREDENTIAL)
     lease = leases.end_wake(lease)
     assert capture_error(lambda: leases.check_not_fenced(lease, 1, "w1")).code == "FENCED"
-    lease = leases.claim(
-        lease, "Grace", "w2", 600, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
-    )
+    lease = claim(lease, "Grace", "w2", 600)
     assert lease == SubscriptionLease(2, Wake("w2", 600 + TTL_MS, "Grace", claimant=ANONYMOUS_CREDENTIAL)), (
         "a claim starts a wake if there is none"
     )
 
 
 def test_claim_after_expiry_fences_previous_holder() -> None:
-    lease = leases.claim(
-        SubscriptionLease(), "Ada", "w1", 0, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
-    )
-    assert (
-        capture_error(
-            lambda: leases.claim(
-                lease,
-                "Grace",
-                "w2",
-                TTL_MS - 1,
-                TTL_MS,
-                has_pending=True,
-                idempotency_key="",
-                claimant=ANONYMOUS_CREDENTIAL,
-            )
-        ).code
-        == "ALREADY_CLAIMED"
-    )
+    lease = claim(SubscriptionLease(), "Ada", "w1", 0)
+    assert capture_error(lambda: claim(lease, "Grace", "w2", TTL_MS - 1)).code == "ALREADY_CLAIMED"
     assert leases.check_not_fenced(lease, 1, "w1"), "the holder can still renew until another worker claims"
-    lease = leases.claim(
-        lease, "Grace", "w2", TTL_MS, TTL_MS, has_pending=True, idempotency_key="", claimant=ANONYMOUS_CREDENTIAL
-    )
+    lease = claim(lease, "Grace", "w2", TTL_MS)
     assert lease == SubscriptionLease(2, Wake("w2", 2 * TTL_MS, "Grace", claimant=ANONYMOUS_CREDENTIAL))
     assert capture_error(lambda: leases.check_not_fenced(lease, 1, "w1")).code == "FENCED"
     assert capture_error(lambda: leases.check_not_fenced(lease, 2, "w1")).code == "FENCED"
 
 
 def test_claim_is_idempotent() -> None:
-    lease = leases.claim(
-        SubscriptionLease(),
-        "Ada",
-        "w1",
-        0,
-        TTL_MS,
-        has_pending=True,
-        idempotency_key="one",
-        claimant=ANONYMOUS_CREDENTIAL,
-    )
-    retried = leases.claim(
-        lease, "Ada", "w2", 5, TTL_MS, has_pending=True, idempotency_key="one", claimant=ANONYMOUS_CREDENTIAL
-    )
+    lease = claim(SubscriptionLease(), "Ada", "w1", 0, key="one")
+    retried = claim(lease, "Ada", "w2", 5, key="one")
     assert retried == SubscriptionLease(
         1, Wake("w1", 5 + TTL_MS, "Ada", claim_key="one", claimant=ANONYMOUS_CREDENTIAL)
     ), "a retried claim gets a full TTL"
-    assert (
-        capture_error(
-            lambda: leases.claim(
-                lease, "Ada", "w2", 5, TTL_MS, has_pending=True, idempotency_key="two", claimant=ANONYMOUS_CREDENTIAL
-            )
-        ).code
-        == "ALREADY_CLAIMED"
-    )
+    assert capture_error(lambda: claim(lease, "Ada", "w2", 5, key="two")).code == "ALREADY_CLAIMED"
 
 
 def test_rejects_claim_without_pending_work() -> None:
     assert (
-        capture_error(
-            lambda: leases.claim(
-                SubscriptionLease(),
-                "Ada",
-                "w1",
-                0,
-                TTL_MS,
-                has_pending=False,
-                idempotency_key="",
-                claimant=ANONYMOUS_CREDENTIAL,
-            )
-        ).code
-        == "NO_PENDING_WORK"
+        capture_error(lambda: claim(SubscriptionLease(), "Ada", "w1", 0, has_pending=False)).code == "NO_PENDING_WORK"
     )
 
 
