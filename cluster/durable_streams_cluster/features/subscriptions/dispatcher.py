@@ -357,19 +357,10 @@ class WakeDispatcher:
             result = error
         self._wake_events["appended" if isinstance(result, Appended) else "rejected"] += 1
         if not isinstance(result, Appended):
-            log.warning(
-                "wake stream rejected wake event",
-                extra={
-                    "fields": {
-                        "subscription": subscription.id,
-                        "wake_stream": wake_stream,
-                        "reason": type(result).__name__,
-                    }
-                },
-            )
-            reason = (
-                "does not exist" if isinstance(result, NotFound) else f"rejected the event: {type(result).__name__}"
-            )
+            cause = type(result).__name__
+            fields = {"subscription": subscription.id, "wake_stream": wake_stream, "reason": cause}
+            log.warning("wake stream rejected wake event", extra={"fields": fields})
+            reason = "does not exist" if isinstance(result, NotFound) else f"rejected the event: {cause}"
             await self._swap_lease(subscription, lease, self._schedule_retry(lease, f"wake stream {reason}"))
 
     def _schedule_retry(self, lease: SubscriptionLease, error: str, wake_id: str | None = None) -> SubscriptionLease:

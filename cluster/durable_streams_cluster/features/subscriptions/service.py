@@ -133,14 +133,11 @@ class SubscriptionService:
         """Create a subscription, unless it exists with the same spec. Return whether it is new (PROTOCOL 6.2)."""
         for _ in range(MAX_ATTEMPTS):
             subscription = await self.find(name)
-            if (
-                subscription is not None
-                and subscription.definition is not None
-                and subscription.definition.spec == spec
-            ):
+            existing = subscription.definition if subscription is not None else None
+            if existing is not None and existing.spec == spec:
                 return False
             # Only the owner may complete an interrupted creation, because the owner pays for the log.
-            if subscription is not None and (subscription.definition is not None or subscription.owner != owner):
+            if subscription is not None and (existing is not None or subscription.owner != owner):
                 message = (
                     f"subscription {name!r} already exists with a different configuration; "
                     "delete it or use another name"
