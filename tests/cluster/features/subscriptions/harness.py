@@ -18,7 +18,6 @@ from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, Operation, RoutedRequest, RouteMatch
 from durable_streams_cluster.features.subscriptions.signing import Key, Keyring
 from durable_streams_cluster.features.subscriptions.wiring import SubscriptionComponents
-from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.streams.commands import Append, Create
 from tests.support.feature_context import node_context
 from tests.support.virtual_time_node import World, start_node
