@@ -159,7 +159,7 @@ def _values(field: Any) -> dict[str, Any]:
         lists["long paths"] = [f"{number}{'/a' * 490}" for number in range(1000)]
         lists["most items"] = [f"read:{number}/" for number in range(MAX_ITEMS)]
     else:
-        lists["most items"] = [0] * MIB
+        lists["most items"] = [b"" if field.type == FieldDescriptor.TYPE_BYTES else 0] * MIB
     return lists
 
 
