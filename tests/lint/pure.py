@@ -24,7 +24,6 @@ _MODULES_BY_PACKAGE = {
     f"{CLUSTER}.features.state": "materialize superseded",
     f"{CLUSTER}.features.subscriptions": "errors leases model patterns schemas validation",
     f"{CLUSTER}.features.yjs": "merge paths responses update_codec",
-    f"{CLUSTER}.gateway": "errors",
     f"{CLUSTER}.grpc_api": "codec errors",
     f"{CLUSTER}.http_api": "caching event_offsets event_source headers paths requests responses sse",
     f"{CLUSTER}.routing": "balancing directory tail_cache",
