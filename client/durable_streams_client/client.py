@@ -1,7 +1,6 @@
 """The asyncio client, which owns the connections to a cluster and creates handles."""
 
 from collections.abc import AsyncIterator, Sequence
-from types import TracebackType
 from typing import Self
 
 from durable_streams_client._internal import encoding
@@ -12,7 +11,7 @@ from durable_streams_client.transport.base import DEFAULT_TARGET, Transport
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
-from durable_streams_client.types import AsgiApp, CallOptions, ListedStream, SubscriptionInfo, Token
+from durable_streams_client.types import AsgiApp, ListedStream, SubscriptionInfo, Token
 
 LIST_PAGE_SIZE = 1000
 
@@ -102,7 +101,7 @@ class Client:
             SubscriptionError: The server cannot list subscriptions.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        return await self.session.transport.subscriptions.list_all(CallOptions(self.session.timeout(timeout_s)))
+        return await self.session.transport.subscriptions.list_all(self.session.timeout(timeout_s))
 
     def worker(
         self,
@@ -173,9 +172,7 @@ class Client:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
 

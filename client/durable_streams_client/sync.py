@@ -698,10 +698,8 @@ class Consumer(_blocking.Consumer):
         """Cancel the underlying request and end any iteration in progress. Iterating again reconnects."""
         self.loop.run(self.inner.aclose())
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self.loop.run(self.inner.__aexit__(exc_type, exc, traceback))
+    def __exit__(self, *_: object) -> None:
+        self.loop.run(self.inner.__aexit__(*_))
 
 
 class Producer(_blocking.Producer):

@@ -341,13 +341,6 @@ class RenewLeaseRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class RenewLeaseResult:
-    """The result of renewing or acquiring a writer lease."""
-
-    duration_ms: int
-
-
-@dataclass(frozen=True, slots=True)
 class DeleteRequest:
     """A request to delete a stream."""
 
@@ -497,14 +490,6 @@ class SigningKey:
 
     id: str
     public_key: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class CallOptions:
-    """Options of one subscription operation. HTTP supports only ``timeout_s``; see subscriptions.proto for the rest."""
-
-    timeout_s: float
-    idempotency_key: str = ""
 
 
 @lru_cache(maxsize=256)

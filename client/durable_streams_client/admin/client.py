@@ -210,21 +210,10 @@ class Admin:
         Raises:
             AdminError: No target responded within the timeout.
         """
-        failures = []
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                for target in self._targets:
-                    try:
-                        async with self._connect(target) as channel:
-                            return await self._fetch_usage(channel)
-                    except (grpc.aio.AioRpcError, OSError) as error:
-                        _raise_if_unauthorized(error)
-                        failures.append(f"{target}: {_describe_error(error)}")
-        except TimeoutError:
-            failures.append(f"timed out after {self._timeout_s:g} s")
-        raise _unreachable_error(failures)
+        async with AsyncExitStack() as stack:
+            return await self._try_targets(stack, self._targets, self._fetch_usage, self._timeout_s)
 
-    async def _fetch_usage(self, channel: grpc.aio.Channel) -> list[OwnerUsage]:
+    async def _fetch_usage(self, _target: str, channel: grpc.aio.Channel) -> list[OwnerUsage]:
         usage, owners = AdminStub(channel).Usage, list[OwnerUsage]()
         while True:
             request = UsageRequest(after=owners[-1].owner if owners else "")
@@ -248,7 +237,7 @@ class Admin:
             AdminError: No node of some shard could create a checkpoint.
         """
         async with AsyncExitStack() as stack:
-            target, channel, topology = await self._fetch_topology(stack)
+            target, channel, topology = await self._try_targets(stack, self._targets, self._fetch_topology)
             shard_count = len(topology.shards) or topology.shard_count
             if shard_count <= 1:
                 checkpoint = await self._first_checkpoint(stack, 0, self._targets)
@@ -265,32 +254,17 @@ class Admin:
             coordinator = CheckpointCoordinator(operations, shard_count, secrets.token_hex(8))
             yield Checkpoints(topology.deployment or topology.cluster, await coordinator.take_checkpoints())
 
-    async def _fetch_topology(self, stack: AsyncExitStack) -> tuple[str, grpc.aio.Channel, TopologyResponse]:
-        """Return the first target that responds, a channel to it, which ``stack`` closes, and its topology."""
-        failures = []
-        for target in self._targets:
-            try:
-                channel = await stack.enter_async_context(self._connect(target))
-                watch = StreamsStub(channel).WatchTopology
-                async for topology in watch(TopologyRequest(), timeout=STATUS_TIMEOUT_S, metadata=self._metadata()):
-                    return target, channel, topology
-                failures.append(f"{target}: the node is shutting down")
-            except (grpc.aio.AioRpcError, OSError) as error:
-                _raise_if_unauthorized(error)
-                failures.append(f"{target}: {_describe_error(error)}")
-        raise _unreachable_error(failures)
+    async def _fetch_topology(
+        self, target: str, channel: grpc.aio.Channel
+    ) -> tuple[str, grpc.aio.Channel, TopologyResponse]:
+        watch = StreamsStub(channel).WatchTopology
+        async for topology in watch(TopologyRequest(), timeout=STATUS_TIMEOUT_S, metadata=self._metadata()):
+            return target, channel, topology
+        raise OSError("the node is shutting down")
 
     async def _first_checkpoint(self, stack: AsyncExitStack, shard: int, targets: Sequence[str]) -> Checkpoint:
         """Return the checkpoint of the first target that creates one. ``stack`` closes its channel."""
-        failures = []
-        for target in targets:
-            try:
-                channel = await stack.enter_async_context(self._connect(target))
-                return await self._request_checkpoint(target, channel, shard)
-            except (grpc.aio.AioRpcError, OSError) as error:
-                _raise_if_unauthorized(error)
-                failures.append(f"{target}: {_describe_error(error)}")
-        raise _unreachable_error(failures)
+        return await self._try_targets(stack, targets, partial(self._request_checkpoint, shard=shard))
 
     async def _request_checkpoint(self, target: str, channel: grpc.aio.Channel, shard: int) -> "Checkpoint":
         """Request a checkpoint and wait for its manifest. Raises OSError if none arrives."""
@@ -415,6 +389,27 @@ class Admin:
         except OSError as error:
             assert not is_sent, "only connecting can raise OSError"
             return _describe_error(error)
+
+    async def _try_targets(
+        self,
+        stack: AsyncExitStack,
+        targets: Sequence[str],
+        call: Callable[[str, grpc.aio.Channel], Awaitable[T]],
+        timeout_s: float | None = None,
+    ) -> T:
+        """Return the result of ``call`` for the first target on which it succeeds. ``stack`` closes the channels."""
+        failures = []
+        try:
+            async with asyncio.timeout(timeout_s):
+                for target in targets:
+                    try:
+                        return await call(target, await stack.enter_async_context(self._connect(target)))
+                    except (grpc.aio.AioRpcError, OSError) as error:
+                        _raise_if_unauthorized(error)
+                        failures.append(f"{target}: {_describe_error(error)}")
+        except TimeoutError:
+            failures.append(f"timed out after {timeout_s:g} s")
+        raise _unreachable_error(failures)
 
     @asynccontextmanager
     async def _connect(self, target: str) -> AsyncIterator[grpc.aio.Channel]:

@@ -145,20 +145,19 @@ async def _unlink(client: Client, options: argparse.Namespace) -> int:
 async def _work(client: Client, options: argparse.Namespace) -> int:
     if (options.id is None) == (options.wake_stream is None):
         raise ValueError("specify either a subscription ID or --wake-stream, but not both")
-    wake_stream, subscription_id = options.wake_stream or "", options.id or ""
     task = asyncio.current_task()
     assert task is not None
     # Treat SIGTERM like Ctrl-C: terminate the command and release its work item. Otherwise the command would keep
     # running while another worker processes the same item.
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     try:
-        return await _run_worker(client, options, wake_stream, subscription_id)
+        return await _run_worker(client, options)
     except asyncio.CancelledError:
         return common.EXIT_INTERRUPTED
 
 
-async def _run_worker(client: Client, options: argparse.Namespace, wake_stream: str, subscription_id: str) -> int:
-    async with client.worker(wake_stream, subscription=subscription_id, idle_s=options.idle) as worker:
+async def _run_worker(client: Client, options: argparse.Namespace) -> int:
+    async with client.worker(options.wake_stream or "", subscription=options.id or "", idle_s=options.idle) as worker:
         async for work in worker:
             if not options.command:
                 sys.stdout.buffer.write(format_page_text(work.page))

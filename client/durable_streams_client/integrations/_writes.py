@@ -1,14 +1,14 @@
 """Writes that are safe to resend after an unknown outcome, such as a leader change."""
 
-import asyncio
 import contextlib
-import random
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from durable_streams_client._internal.retry import RequestKind, RetryState
-from durable_streams_client.errors import DurableStreamError, StreamExistsError
+from durable_streams_client._internal.retry import RequestKind
+from durable_streams_client.errors import StreamExistsError
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.retry_loop import retry_request
 
 T = TypeVar("T")
 
@@ -22,14 +22,8 @@ async def retry_write(write: Callable[[], Awaitable[T]], timeout_s: float) -> T:
         DurableStreamError: The write was rejected, or ``timeout_s`` seconds have passed. The error is
             ``OutcomeUnknownError`` if any attempt may have taken effect.
     """
-    loop = asyncio.get_running_loop()
-    retries = RetryState(RequestKind.DEDUPLICATED_WRITE, loop.time() + timeout_s, random.random)
-    while True:
-        started_s = loop.time()
-        try:
-            return await write()
-        except DurableStreamError as error:
-            await asyncio.sleep(retries.on_failure(error, started_s, loop.time()))
+    result, _ = await retry_request(write, RequestKind.DEDUPLICATED_WRITE, loop_time() + timeout_s)
+    return result
 
 
 def check_ttl(ttl_s: int | None) -> None:

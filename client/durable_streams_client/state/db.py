@@ -5,7 +5,6 @@ import json
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import SystemRandom
-from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 from uuid import uuid4
 
@@ -103,9 +102,7 @@ class StreamDB:
             raise
         return self
 
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
     async def preload(self) -> None:

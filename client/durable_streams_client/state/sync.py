@@ -15,7 +15,6 @@ background thread and must not block.
 """
 
 from collections.abc import Callable, Iterator
-from types import TracebackType
 from typing import Any, Self
 
 from durable_streams_client.state import _blocking, db
@@ -123,10 +122,8 @@ class StreamDB(_blocking.StreamDB):
         self.loop.run(self.inner.__aenter__())
         return self
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self.loop.run(self.inner.__aexit__(exc_type, exc, traceback))
+    def __exit__(self, *_: object) -> None:
+        self.loop.run(self.inner.__aexit__(*_))
 
     def wait_for_txid(self, txid: str, *, timeout_s: float = 5.0) -> None:
         """Wait until a transaction's changes are visible in this database.

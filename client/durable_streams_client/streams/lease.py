@@ -21,6 +21,7 @@ from durable_streams_client.errors import (
     ProducerFencedError,
 )
 from durable_streams_client.streams.handle import StreamHandle
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import LeaseHolder, RenewLeaseRequest, WriterLease
 
@@ -130,13 +131,13 @@ class LeaseKeeper:
         body, content_type = await self._encode(self._final_message)
         duration_ms = round(self._duration_s * 1000)
         while not self.is_held:
-            started_s = _now()
+            started_s = loop_time()
             try:
                 await self._renew(
                     RenewLeaseRequest(self._stream.path, holder, duration_ms, body, content_type), timeout_s
                 )
             except DurableStreamError as error:
-                epoch = self._next_epoch(holder, error, _now() - started_s) if auto_claim else None
+                epoch = self._next_epoch(holder, error, loop_time() - started_s) if auto_claim else None
                 if epoch is None:
                     raise
                 holder = LeaseHolder(holder.producer_id, epoch)
@@ -162,7 +163,7 @@ class LeaseKeeper:
         request = RenewLeaseRequest(self._stream.path, self.holder)
         while True:
             if (
-                wait_s := self._renewed_at_s + self._duration_s / HEARTBEATS_PER_DURATION - _now()
+                wait_s := self._renewed_at_s + self._duration_s / HEARTBEATS_PER_DURATION - loop_time()
             ) > TIMER_RESOLUTION_S:
                 await asyncio.sleep(wait_s)
                 continue
@@ -182,7 +183,7 @@ class LeaseKeeper:
         return encode_final_message(message, content_type), content_type
 
     async def _renew(self, request: RenewLeaseRequest, timeout_s: float) -> None:
-        sent_at_s = _now()
+        sent_at_s = loop_time()
         self._duration_s = await renew_lease(self._session, request, timeout_s)
         self.record_renewal(sent_at_s)
 
@@ -194,12 +195,8 @@ async def renew_lease(session: Session, request: RenewLeaseRequest, timeout_s: f
     in either case.
     """
     try:
-        return (await session.transport.renew_lease(request, timeout_s)).duration_ms / 1000
+        return await session.transport.renew_lease(request, timeout_s) / 1000
     except OutcomeUnknownError as error:
         if error.last_error is None or error.last_error.retryable:
             raise
         raise error.last_error from None
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

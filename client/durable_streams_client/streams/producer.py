@@ -95,34 +95,25 @@ class Accumulator:
         return records
 
 
+@dataclass(slots=True, eq=False)
 class _Batch:
     """A batch of records that is sent as one append. It keeps its sequence number across retries."""
 
-    __slots__ = (
-        "acks",
-        "body",
-        "buffered_bytes",
-        "closes_stream",
-        "is_sent",
-        "maybe_applied",
-        "needs_resend",
-        "releases_lease",
-        "sent_at_s",
-        "seq",
-    )
-
-    def __init__(self, seq: int, body: bytes, acks: list[Acknowledgement], buffered_bytes: int) -> None:
-        self.seq, self.body, self.acks, self.buffered_bytes = seq, body, acks, buffered_bytes
-        self.closes_stream = self.releases_lease = False
-        """The effects of the producer's last batch, which may be empty."""
-        self.sent_at_s = 0.0
-        """The event loop time at which the batch was last sent. Set only if the producer has a lease."""
-        self.is_sent = False
-        """Whether the batch has been sent in the current epoch."""
-        self.needs_resend = False
-        """Whether the batch was rejected for a sequence gap. It is resent once the missing batch is committed."""
-        self.maybe_applied = False
-        """Whether an attempt before that rejection has an unknown outcome."""
+    seq: int
+    body: bytes
+    acks: list[Acknowledgement]
+    buffered_bytes: int
+    closes_stream: bool = False
+    releases_lease: bool = False
+    """Like ``closes_stream``, an effect of the producer's last batch, which may be empty."""
+    sent_at_s: float = 0.0
+    """The event loop time at which the batch was last sent. Set only if the producer has a lease."""
+    is_sent: bool = False
+    """Whether the batch has been sent in the current epoch."""
+    needs_resend: bool = False
+    """Whether the batch was rejected for a sequence gap. It is resent once the missing batch is committed."""
+    maybe_applied: bool = False
+    """Whether an attempt before that rejection has an unknown outcome."""
 
 
 class Producer:

@@ -1,10 +1,9 @@
 """A worker's lease on the pending work of a subscription (PROTOCOL 7)."""
 
 from collections.abc import Mapping
-from uuid import uuid4
 
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import CallOptions, Offset, PendingStream, StreamAck, SubscriptionLeaseGrant
+from durable_streams_client.types import Offset, PendingStream, SubscriptionLeaseGrant
 
 
 class Claim:
@@ -41,8 +40,8 @@ class Claim:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
             OutcomeUnknownError: The request may or may not have taken effect.
         """
-        acks = [StreamAck(path, offset) for path, offset in offsets.items()]
-        return await self._session.transport.subscriptions.ack(self._lease, acks, self._options(timeout_s), done=done)
+        timeout_s = self._session.timeout(timeout_s)
+        return await self._session.transport.subscriptions.ack(self._lease, offsets, timeout_s, done=done)
 
     async def release(self, *, timeout_s: float | None = None) -> None:
         """End the lease without acknowledging anything, so that another worker is woken.
@@ -55,7 +54,4 @@ class Claim:
             SubscriptionNotFoundError: The subscription does not exist.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        await self._session.transport.subscriptions.release(self._lease, self._options(timeout_s))
-
-    def _options(self, timeout_s: float | None) -> CallOptions:
-        return CallOptions(self._session.timeout(timeout_s), idempotency_key=uuid4().hex)
+        await self._session.transport.subscriptions.release(self._lease, self._session.timeout(timeout_s))

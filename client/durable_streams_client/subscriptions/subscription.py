@@ -7,7 +7,7 @@ from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.worker import Worker
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import CallOptions, SubscriptionInfo, SubscriptionSpec
+from durable_streams_client.types import SubscriptionInfo, SubscriptionSpec
 
 
 class Subscription:
@@ -70,8 +70,7 @@ class Subscription:
             lease_ttl_ms=round(lease_s * 1000),
             description=description,
         )
-        info, _ = await self._session.transport.subscriptions.create(self.id, spec, self._options(timeout_s))
-        return info
+        return await self._session.transport.subscriptions.create(self.id, spec, self._session.timeout(timeout_s))
 
     async def read(self, *, timeout_s: float | None = None) -> SubscriptionInfo:
         """Fetch the subscription (PROTOCOL 6.3).
@@ -86,7 +85,7 @@ class Subscription:
             SubscriptionNotFoundError: The subscription does not exist.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        return await self._session.transport.subscriptions.get(self.id, self._options(timeout_s))
+        return await self._session.transport.subscriptions.get(self.id, self._session.timeout(timeout_s))
 
     async def delete(self, *, timeout_s: float | None = None) -> None:
         """Delete the subscription if it exists. Its wake stream is kept.
@@ -97,7 +96,7 @@ class Subscription:
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        await self._session.transport.subscriptions.delete(self.id, self._options(timeout_s))
+        await self._session.transport.subscriptions.delete(self.id, self._session.timeout(timeout_s))
 
     async def link(self, *paths: str, timeout_s: float | None = None) -> None:
         """Link streams explicitly, starting at their tails (PROTOCOL 6.4).
@@ -110,7 +109,7 @@ class Subscription:
             SubscriptionNotFoundError: The subscription does not exist.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        await self._session.transport.subscriptions.link(self.id, paths, self._options(timeout_s))
+        await self._session.transport.subscriptions.link(self.id, paths, self._session.timeout(timeout_s))
 
     async def unlink(self, *paths: str, timeout_s: float | None = None) -> None:
         """Remove explicit links. A stream that matches the pattern stays linked.
@@ -123,7 +122,7 @@ class Subscription:
             SubscriptionNotFoundError: The subscription does not exist.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
         """
-        await self._session.transport.subscriptions.unlink(self.id, paths, self._options(timeout_s))
+        await self._session.transport.subscriptions.unlink(self.id, paths, self._session.timeout(timeout_s))
 
     async def claim(self, worker: str, *, idempotency_key: str = "", timeout_s: float | None = None) -> Claim:
         """Acquire the lease on the pending work (PROTOCOL 7.2). Most callers should use ``Worker`` instead.
@@ -145,8 +144,8 @@ class Subscription:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
             OutcomeUnknownError: The request may or may not have taken effect.
         """
-        options = CallOptions(self._session.timeout(timeout_s), idempotency_key=idempotency_key or uuid4().hex)
-        return Claim(self._session, await self._session.transport.subscriptions.claim(self.id, worker, options))
+        key, timeout_s = idempotency_key or uuid4().hex, self._session.timeout(timeout_s)
+        return Claim(self._session, await self._session.transport.subscriptions.claim(self.id, worker, key, timeout_s))
 
     def worker(self, name: str = "", *, max_bytes: int = 0, idle_s: float | None = None) -> Worker:
         """Create a worker that processes this subscription's pending data.
@@ -163,6 +162,3 @@ class Subscription:
         return Worker(
             self._session, wake_stream="", subscription=self.id, name=name, max_bytes=max_bytes, idle_s=idle_s
         )
-
-    def _options(self, timeout_s: float | None) -> CallOptions:
-        return CallOptions(self._session.timeout(timeout_s))

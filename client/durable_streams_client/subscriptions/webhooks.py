@@ -28,7 +28,6 @@ from durable_streams_client.errors import DurableStreamError, WebhookVerificatio
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
-from durable_streams_client.types import CallOptions
 
 __all__ = ["Wake", "WebhookReceiver", "WebhookVerificationError"]
 
@@ -158,5 +157,5 @@ class WebhookReceiver:
                 keys = decode_jwks((await client.get(self._key_source)).raise_for_status().content)
         else:
             session = self._key_source.session
-            keys = await session.transport.subscriptions.signing_keys(CallOptions(session.timeout()))
+            keys = await session.transport.subscriptions.signing_keys(session.timeout())
         return {key.id: Ed25519PublicKey.from_public_bytes(key.public_key) for key in keys}

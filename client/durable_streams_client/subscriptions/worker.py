@@ -31,8 +31,9 @@ from durable_streams_client.errors import (
 from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.claim import Claim
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import NOW, CallOptions, Offset, Page
+from durable_streams_client.types import NOW, Offset, Page
 
 ACK_INTERVAL_S = 1.0
 """The interval between a busy worker's acknowledgements. About this much work is repeated after a crash."""
@@ -68,7 +69,7 @@ class SubscriptionLeaseKeeper:
         }
         for path, offset in self._unacked.items():
             self._skip_to(path, offset)
-        self._ack_sent_s = self._renewed_s = _now()
+        self._ack_sent_s = self._renewed_s = loop_time()
         self._are_offsets_postponed = False
         self.lost = asyncio.Event()
         self._heartbeats = asyncio.create_task(self._send_heartbeats())
@@ -120,7 +121,7 @@ class SubscriptionLeaseKeeper:
         """Acknowledge progress, at most once per ``ACK_INTERVAL_S``. Raises WorkLostError."""
         if self.lost.is_set():
             raise WorkLostError("the worker's lease has expired")
-        if _now() - self._ack_sent_s >= ACK_INTERVAL_S:
+        if loop_time() - self._ack_sent_s >= ACK_INTERVAL_S:
             await self.ack()
 
     async def ack(self, *, done: bool = False, timeout_s: float | None = None) -> bool:
@@ -145,7 +146,7 @@ class SubscriptionLeaseKeeper:
         self.remaining.clear()
 
     async def _send_ack(self, sent_offsets: dict[str, Offset], *, done: bool, timeout_s: float | None) -> bool:
-        sent_s = self._ack_sent_s = _now()
+        sent_s = self._ack_sent_s = loop_time()
         has_pending = await self.claim.ack(sent_offsets, done=done, timeout_s=timeout_s)
         self._renewed_s = max(self._renewed_s, sent_s)
         self._unacked = {path: offset for path, offset in self._unacked.items() if sent_offsets.get(path) != offset}
@@ -175,7 +176,7 @@ class SubscriptionLeaseKeeper:
                 error,
                 extra={"fields": {"subscription": self.claim.subscription}},
             )
-            if _now() - self._renewed_s >= self.claim.lease_s:
+            if loop_time() - self._renewed_s >= self.claim.lease_s:
                 self.lost.set()  # The lease has expired, even though no server could confirm it.
                 self.stop_heartbeats()
             return False
@@ -387,7 +388,7 @@ class Worker:
             raise RuntimeError("use `async with ... as worker`, which releases unfinished work on exit")
         if self._events is None:
             self._events = await self._consume_wake_stream()
-        started_s = _now()
+        started_s = loop_time()
         while True:
             while self._candidates:
                 name, idempotency_key = next(iter(self._candidates.items()))
@@ -396,7 +397,9 @@ class Worker:
                     self._lease = SubscriptionLeaseKeeper(self._session, claim, progress, self._max_bytes)
                     return self._lease
             wait_s = (
-                POLL_INTERVAL_S if self._idle_s is None else min(POLL_INTERVAL_S, started_s + self._idle_s - _now())
+                POLL_INTERVAL_S
+                if self._idle_s is None
+                else min(POLL_INTERVAL_S, started_s + self._idle_s - loop_time())
             )
             if wait_s <= 0:
                 return None
@@ -405,9 +408,9 @@ class Worker:
                 await self._poll()
 
     async def _claim(self, name: str, idempotency_key: str) -> Claim | None:
-        options = CallOptions(self._session.timeout(), idempotency_key=idempotency_key)
+        subscriptions, timeout_s = self._session.transport.subscriptions, self._session.timeout()
         try:
-            claim = Claim(self._session, await self._session.transport.subscriptions.claim(name, self.name, options))
+            claim = Claim(self._session, await subscriptions.claim(name, self.name, idempotency_key, timeout_s))
         except (NoWorkError, ClaimedError):
             claim = None
         except SubscriptionSuspendedError:  # A wake event follows when the subscription is resumed.
@@ -427,8 +430,7 @@ class Worker:
     async def _consume_wake_stream(self) -> Consumer:
         """Poll for existing work, and return a consumer of all wake events since before the poll."""
         if not self._wake_stream:
-            options = CallOptions(self._session.timeout())
-            info = await self._session.transport.subscriptions.get(self._subscription, options)
+            info = await self._session.transport.subscriptions.get(self._subscription, self._session.timeout())
             if info.wake_stream is None:
                 raise ValueError(f"cannot claim work from {self._subscription!r}: it is a webhook subscription")
             self._wake_stream = info.wake_stream
@@ -464,7 +466,7 @@ class Worker:
             self._add_candidate(self._subscription)
             return
         with contextlib.suppress(SubscriptionError):  # Other servers cannot list subscriptions; they repeat events.
-            for info in await self._session.transport.subscriptions.list_all(CallOptions(self._session.timeout())):
+            for info in await self._session.transport.subscriptions.list_all(self._session.timeout()):
                 if info.wake_stream == self._wake_stream and info.pending:
                     self._add_candidate(info.id)
 
@@ -506,7 +508,3 @@ class Worker:
                 failure,
                 extra={"fields": {"worker": self.name}},
             )
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

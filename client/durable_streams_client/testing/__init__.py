@@ -18,7 +18,6 @@ import tempfile
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
-from types import TracebackType
 
 from durable_streams_client.errors import NodeNotReadyError
 
@@ -61,9 +60,7 @@ class NodeProcess:
             self._stop(0)
             raise
 
-    def __exit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stop(self._stop_timeout_s)
 
     async def __aenter__(self) -> RunningNode:
@@ -77,9 +74,7 @@ class NodeProcess:
             self._stop(0)
             raise
 
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await asyncio.to_thread(self._stop, self._stop_timeout_s)
 
     def _start(self) -> None:

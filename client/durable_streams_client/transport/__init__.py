@@ -1,6 +1,8 @@
 """The transports that connect the SDK to a cluster.
 
 - ``base``: the ``Transport`` interface, which ``grpc`` and ``http`` implement.
+- ``clock``: the event loop's time, for timeouts and deadlines.
+- ``retry_loop``: the loop that retries a unary request.
 - ``send_window``: the limit on partial batches in flight, which a client's producers share per shard.
 - ``session``: the transport and default timeout that a client shares with its handles.
 - ``tls``: TLS settings.

@@ -1,14 +1,13 @@
 """The interface between the SDK and a cluster, which the ``grpc`` and ``http`` packages implement."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Mapping, Sequence
 from typing import Protocol
 
 from durable_streams_client.types import (
     UNBOUNDED,
     AppendRequest,
     AppendResult,
-    CallOptions,
     CreateRequest,
     CreateResult,
     HeadResult,
@@ -17,10 +16,8 @@ from durable_streams_client.types import (
     Page,
     ReadBounds,
     RenewLeaseRequest,
-    RenewLeaseResult,
     ReplaceMetadataRequest,
     SigningKey,
-    StreamAck,
     SubscriptionInfo,
     SubscriptionLeaseGrant,
     SubscriptionLeaseRef,
@@ -34,45 +31,45 @@ DEFAULT_TARGET = "127.0.0.1:4438"
 class SubscriptionTransport(Protocol):
     """Subscription operations (PROTOCOL 6, 7). ``Subscription`` and ``Claim`` document their errors."""
 
-    async def create(self, name: str, spec: SubscriptionSpec, options: CallOptions) -> tuple[SubscriptionInfo, bool]:
-        """Create a subscription or confirm that it exists. Return it, and whether it is new."""
+    async def create(self, name: str, spec: SubscriptionSpec, timeout_s: float) -> SubscriptionInfo:
+        """Create a subscription or confirm that it exists."""
         ...
 
-    async def get(self, name: str, options: CallOptions) -> SubscriptionInfo:
+    async def get(self, name: str, timeout_s: float) -> SubscriptionInfo:
         """Return a subscription with its streams."""
         ...
 
-    async def list_all(self, options: CallOptions) -> list[SubscriptionInfo]:
+    async def list_all(self, timeout_s: float) -> list[SubscriptionInfo]:
         """Return the subscriptions that the caller may read, sorted by name."""
         ...
 
-    async def delete(self, name: str, options: CallOptions) -> None:
+    async def delete(self, name: str, timeout_s: float) -> None:
         """Delete a subscription if it exists."""
         ...
 
-    async def link(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+    async def link(self, name: str, paths: Sequence[str], timeout_s: float) -> None:
         """Link streams explicitly."""
         ...
 
-    async def unlink(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+    async def unlink(self, name: str, paths: Sequence[str], timeout_s: float) -> None:
         """Remove explicit links."""
         ...
 
-    async def claim(self, name: str, worker: str, options: CallOptions) -> SubscriptionLeaseGrant:
-        """Acquire the lease on the pending work."""
+    async def claim(self, name: str, worker: str, idempotency_key: str, timeout_s: float) -> SubscriptionLeaseGrant:
+        """Acquire the lease on the pending work. HTTP ignores ``idempotency_key``."""
         ...
 
     async def ack(
-        self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], options: CallOptions, *, done: bool
+        self, lease: SubscriptionLeaseRef, offsets: Mapping[str, Offset], timeout_s: float, *, done: bool
     ) -> bool:
         """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending."""
         ...
 
-    async def release(self, lease: SubscriptionLeaseRef, options: CallOptions) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, timeout_s: float) -> None:
         """End the lease without acknowledging anything."""
         ...
 
-    async def signing_keys(self, options: CallOptions) -> list[SigningKey]:
+    async def signing_keys(self, timeout_s: float) -> list[SigningKey]:
         """Return the keys that verify webhook signatures."""
         ...
 
@@ -109,8 +106,11 @@ class Transport(Protocol):
         """Replace a stream's user metadata, and return its new version."""
         ...
 
-    def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[RenewLeaseResult]:
-        """Renew or acquire a writer lease. A heartbeat never waits for earlier writes."""
+    def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[int]:
+        """Renew or acquire a writer lease, and return its duration in milliseconds.
+
+        A heartbeat never waits for earlier writes.
+        """
         ...
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:

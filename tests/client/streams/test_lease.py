@@ -21,7 +21,7 @@ from durable_streams_client import (
     WriterLease,
 )
 from durable_streams_client.errors import DurableStreamError, OutcomeUnknownError, OverloadedError, UnavailableError
-from durable_streams_client.types import RenewLeaseRequest, RenewLeaseResult
+from durable_streams_client.types import RenewLeaseRequest
 from durable_streams_cluster.common.limits import MAX_PRODUCER_LEASES
 from tests.client.fake_transport import FakeTransport, make_client
 from tests.cluster.gateway.fake_channel import GatewayFixture
@@ -197,12 +197,12 @@ class LeaseTransport(FakeTransport):
         self.heartbeats_s: list[float] = []
         self._start_s = asyncio.get_running_loop().time()
 
-    async def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> RenewLeaseResult:
+    async def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> int:
         if request.is_heartbeat:
             self.heartbeats_s.append(round(asyncio.get_running_loop().time() - self._start_s, 1))
             if self.failures:
                 raise self.failures.pop(0)
-        return RenewLeaseResult(LEASE.duration_ms)
+        return LEASE.duration_ms
 
 
 @pytest.mark.loop("virtual")

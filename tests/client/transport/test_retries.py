@@ -13,7 +13,7 @@ from durable_streams_client import Client
 from durable_streams_client import errors as e
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.transport.http.transport import PROBE_SEQ, HttpTransport
-from durable_streams_client.types import CallOptions, SubscriptionLeaseRef, SubscriptionSpec
+from durable_streams_client.types import SubscriptionLeaseRef, SubscriptionSpec
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1 import subscriptions_pb2
 from tests.client.fake_transport import make_client
@@ -21,7 +21,6 @@ from tests.support.virtual_time_node import simulate
 
 Call = Callable[[Client], Awaitable[object]]
 LEASE = SubscriptionLeaseRef("sub", "wake", 1, "token")
-OPTIONS = CallOptions(30, idempotency_key="key")
 SPEC = SubscriptionSpec("pull-wake", "a/*", wake_stream="wakes")
 
 STREAM_WRITES: dict[str, Call] = {
@@ -32,15 +31,15 @@ STREAM_WRITES: dict[str, Call] = {
     "delete": lambda client: client.stream("s").delete(),
 }
 SUBSCRIPTION_WRITES: dict[str, Call] = {
-    "subscribe": lambda client: client.session.transport.subscriptions.create("sub", SPEC, OPTIONS),
-    "unsubscribe": lambda client: client.session.transport.subscriptions.delete("sub", OPTIONS),
-    "link": lambda client: client.session.transport.subscriptions.link("sub", ["s"], OPTIONS),
-    "unlink": lambda client: client.session.transport.subscriptions.unlink("sub", ["s"], OPTIONS),
+    "subscribe": lambda client: client.session.transport.subscriptions.create("sub", SPEC, 30),
+    "unsubscribe": lambda client: client.session.transport.subscriptions.delete("sub", 30),
+    "link": lambda client: client.session.transport.subscriptions.link("sub", ["s"], 30),
+    "unlink": lambda client: client.session.transport.subscriptions.unlink("sub", ["s"], 30),
 }
 LEASE_WRITES: dict[str, Call] = {
-    "claim": lambda client: client.session.transport.subscriptions.claim("sub", "worker", OPTIONS),
-    "ack": lambda client: client.session.transport.subscriptions.ack(LEASE, [], OPTIONS, done=True),
-    "release": lambda client: client.session.transport.subscriptions.release(LEASE, OPTIONS),
+    "claim": lambda client: client.session.transport.subscriptions.claim("sub", "worker", "key", 30),
+    "ack": lambda client: client.session.transport.subscriptions.ack(LEASE, {}, 30, done=True),
+    "release": lambda client: client.session.transport.subscriptions.release(LEASE, 30),
 }
 WRITES = STREAM_WRITES | SUBSCRIPTION_WRITES | LEASE_WRITES
 

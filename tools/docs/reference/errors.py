@@ -119,6 +119,4 @@ def _exception_names(error: Error) -> set[str]:
     response = codec.Response(error.status, {}, responses.problem(error.status, error.code, "").body)
     if error.api == "subscriptions":
         return {type(sdk_subscriptions._decode_error(response)).__name__}
-    return {
-        type(codec.decode_error(response, codec.RequestInfo(method, "", []))).__name__ for method in ("GET", "POST")
-    }
+    return {type(codec.decode_error(response, method, "", [])).__name__ for method in ("GET", "POST")}

@@ -16,8 +16,12 @@ ERROR_TRAILER = "ds-error-bin"
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 """Prefixes of gRPC's status details for a call that failed before it was sent."""
 
-WriteOutcome = types.AppendResult | types.CreateResult | types.RenewLeaseResult | bool | str | DurableStreamError
-"""The outcome of a write: for a delete, whether the data is retained for forks; for metadata, the new version."""
+WriteOutcome = types.AppendResult | types.CreateResult | bool | int | str | DurableStreamError
+"""The outcome of a write.
+
+A delete reports whether the data is retained for forks, a lease renewal the duration in milliseconds, and a metadata
+replacement the new version.
+"""
 WriteRequest = (
     types.AppendRequest
     | types.CreateRequest
@@ -117,7 +121,7 @@ def decode_write(response: pb.WriteResponse) -> WriteOutcome:
         case "replace_metadata":
             return response.replace_metadata.metadata_version
         case "renew_lease":
-            return types.RenewLeaseResult(response.renew_lease.duration_ms)
+            return response.renew_lease.duration_ms
         case "error":
             return decode_error(response.error)
         case _:

@@ -17,6 +17,7 @@ import grpc
 
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import UnavailableError
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.grpc.routing import MetadataProvider, RoutingTable, StubFactory
 from durable_streams_proto.slots import SlotMap, SlotRange
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -114,7 +115,7 @@ class NodeDiscovery:
             except grpc.aio.AioRpcError as error:
                 if error.code() is grpc.StatusCode.UNAVAILABLE:
                     for routes in self._table.all_routes():
-                        routes.mark_failed(target, _now())
+                        routes.mark_failed(target, loop_time())
             except UnavailableError:
                 pass  # The token provider failed.
             self._reports.pop(target, None)
@@ -202,7 +203,7 @@ class NodeDiscovery:
 
     def _probe(self, target: str, shard: int, led_term: int) -> None:
         """Start a watch unless a recent probe has failed. A newly elected leader is probed again: it may be back."""
-        now_s = _now()
+        now_s = loop_time()
         probes = self._probed_at_s[shard] = {
             key: at_s for key, at_s in self._probed_at_s.get(shard, {}).items() if now_s - at_s < PROBE_INTERVAL_S
         }
@@ -230,7 +231,7 @@ class NodeDiscovery:
                 leaders[shard] = self._targets.get(_Member(shard, newest.leader))
                 stale += [target for target, report in reports.items() if _is_stale(report, newest)]
         for routes in self._table.all_routes():
-            routes.set_stale(stale, _now())
+            routes.set_stale(stale, loop_time())
         self._table.default.leader = None if self._shards else leaders.get(0)
         for shard, routes in self._table.shards.items():
             routes.leader = leaders.get(shard)
@@ -266,7 +267,3 @@ def _is_stale(report: pb.TopologyResponse, newest: pb.TopologyResponse) -> bool:
         return True
     # A frozen follower never withdraws its report, but the leader stops listing it.
     return newest.node == newest.leader and all(node.name != report.node for node in newest.nodes)
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 
 from durable_streams_client import errors
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
 from durable_streams_client.types import UNBOUNDED, Offset, Page, ReadBounds
@@ -80,7 +81,7 @@ class Follower:
                 raise errors.BadRequestError("offset is too long", "offset")
             raise errors.BadRequestError("path is too long", "path", "path_too_long")
         routes = self._table.routes_for(path)
-        key = _, target, metadata = routes, routes.choose(_now()), self._metadata()
+        key = _, target, metadata = routes, routes.choose(loop_time()), self._metadata()
         call = self._calls.get(key)
         if call is None or call.has_ended:
             call = self._calls[key] = _Call(routes, target, self._stub(target).Follow(metadata=metadata))
@@ -89,7 +90,7 @@ class Follower:
         return call.start(start)
 
     def _should_move(self, read: "_LiveRead", path: str, page: Page) -> bool:
-        return not page.closed and self._table.routes_for(path).has_better_reader(read.target, _now())
+        return not page.closed and self._table.routes_for(path).has_better_reader(read.target, loop_time())
 
     def retire_calls(self) -> None:
         """Start later reads on new calls. Open reads continue."""
@@ -249,8 +250,4 @@ class _Call:
 
     def _mark_if_unavailable(self, error: Exception) -> None:
         if isinstance(error, errors.UnavailableError):
-            self._routes.mark_failed(self.target, _now())
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()
+            self._routes.mark_failed(self.target, loop_time())

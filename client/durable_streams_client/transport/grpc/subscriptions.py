@@ -2,12 +2,13 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
+from uuid import uuid4
 
 import grpc
 
 from durable_streams_client import types
 from durable_streams_client._internal.retry import RequestKind
-from durable_streams_client.types import CallOptions, SubscriptionInfo, SubscriptionLeaseRef
+from durable_streams_client.types import Offset, SubscriptionInfo, SubscriptionLeaseRef
 from durable_streams_proto.v1 import subscriptions_pb2 as pb
 from durable_streams_proto.v1.subscriptions_pb2_grpc import SubscriptionsStub
 
@@ -32,9 +33,7 @@ class GrpcSubscriptions:
         self._channel = channel
         self._invoke = invoke
 
-    async def create(
-        self, name: str, spec: types.SubscriptionSpec, options: CallOptions
-    ) -> tuple[SubscriptionInfo, bool]:
+    async def create(self, name: str, spec: types.SubscriptionSpec, timeout_s: float) -> SubscriptionInfo:
         """Call ``CreateSubscription``."""
         request = pb.CreateSubscriptionRequest(
             subscription_id=name,
@@ -48,40 +47,42 @@ class GrpcSubscriptions:
                 description=spec.description,
             ),
         )
-        response: pb.CreateSubscriptionResponse = await self._call("CreateSubscription", request, options)
-        return _decode_info(response.subscription), response.created
-
-    async def get(self, name: str, options: CallOptions) -> SubscriptionInfo:
-        """Call ``GetSubscription``."""
-        request = pb.GetSubscriptionRequest(subscription_id=name)
-        response: pb.GetSubscriptionResponse = await self._call("GetSubscription", request, options)
+        response: pb.CreateSubscriptionResponse = await self._call("CreateSubscription", request, timeout_s)
         return _decode_info(response.subscription)
 
-    async def list_all(self, options: CallOptions) -> list[SubscriptionInfo]:
+    async def get(self, name: str, timeout_s: float) -> SubscriptionInfo:
+        """Call ``GetSubscription``."""
+        request = pb.GetSubscriptionRequest(subscription_id=name)
+        response: pb.GetSubscriptionResponse = await self._call("GetSubscription", request, timeout_s)
+        return _decode_info(response.subscription)
+
+    async def list_all(self, timeout_s: float) -> list[SubscriptionInfo]:
         """Call ``ListSubscriptions``."""
         request = pb.ListSubscriptionsRequest()
-        response: pb.ListSubscriptionsResponse = await self._call("ListSubscriptions", request, options)
+        response: pb.ListSubscriptionsResponse = await self._call("ListSubscriptions", request, timeout_s)
         return [_decode_info(info) for info in response.subscriptions]
 
-    async def delete(self, name: str, options: CallOptions) -> None:
+    async def delete(self, name: str, timeout_s: float) -> None:
         """Call ``DeleteSubscription``."""
         request = pb.DeleteSubscriptionRequest(subscription_id=name)
-        await self._call("DeleteSubscription", request, options)
+        await self._call("DeleteSubscription", request, timeout_s)
 
-    async def link(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+    async def link(self, name: str, paths: Sequence[str], timeout_s: float) -> None:
         """Call ``LinkStreams``."""
         request = pb.LinkStreamsRequest(subscription_id=name, paths=paths)
-        await self._call("LinkStreams", request, options)
+        await self._call("LinkStreams", request, timeout_s)
 
-    async def unlink(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+    async def unlink(self, name: str, paths: Sequence[str], timeout_s: float) -> None:
         """Call ``UnlinkStreams``."""
         request = pb.UnlinkStreamsRequest(subscription_id=name, paths=paths)
-        await self._call("UnlinkStreams", request, options)
+        await self._call("UnlinkStreams", request, timeout_s)
 
-    async def claim(self, name: str, worker: str, options: CallOptions) -> types.SubscriptionLeaseGrant:
+    async def claim(
+        self, name: str, worker: str, idempotency_key: str, timeout_s: float
+    ) -> types.SubscriptionLeaseGrant:
         """Call ``Claim``."""
-        request = pb.ClaimRequest(subscription_id=name, worker=worker, idempotency_key=options.idempotency_key)
-        response: pb.ClaimResponse = await self._call("Claim", request, options)
+        request = pb.ClaimRequest(subscription_id=name, worker=worker, idempotency_key=idempotency_key)
+        response: pb.ClaimResponse = await self._call("Claim", request, timeout_s)
         return types.SubscriptionLeaseGrant(
             SubscriptionLeaseRef(name, response.wake_id, response.generation, response.token),
             tuple(
@@ -92,35 +93,37 @@ class GrpcSubscriptions:
         )
 
     async def ack(
-        self, lease: SubscriptionLeaseRef, acks: Sequence[types.StreamAck], options: CallOptions, *, done: bool
+        self, lease: SubscriptionLeaseRef, offsets: Mapping[str, Offset], timeout_s: float, *, done: bool
     ) -> bool:
         """Call ``Ack``."""
         request = pb.AckRequest(
             lease=_encode_lease(lease),
-            acks=[pb.StreamAck(path=ack.path, offset=ack.offset) for ack in acks],
+            acks=[pb.StreamAck(path=path, offset=offset) for path, offset in offsets.items()],
             done=done,
-            idempotency_key=options.idempotency_key,
+            idempotency_key=uuid4().hex,
         )
-        response: pb.AckResponse = await self._call("Ack", request, options)
+        response: pb.AckResponse = await self._call("Ack", request, timeout_s)
         return response.next_wake
 
-    async def release(self, lease: SubscriptionLeaseRef, options: CallOptions) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, timeout_s: float) -> None:
         """Call ``Release``."""
-        request = pb.ReleaseRequest(lease=_encode_lease(lease), idempotency_key=options.idempotency_key)
-        await self._call("Release", request, options)
+        request = pb.ReleaseRequest(lease=_encode_lease(lease), idempotency_key=uuid4().hex)
+        await self._call("Release", request, timeout_s)
 
-    async def signing_keys(self, options: CallOptions) -> list[types.SigningKey]:
+    async def signing_keys(self, timeout_s: float) -> list[types.SigningKey]:
         """Call ``ListSigningKeys``."""
-        response: pb.ListSigningKeysResponse = await self._call("ListSigningKeys", pb.ListSigningKeysRequest(), options)
+        response: pb.ListSigningKeysResponse = await self._call(
+            "ListSigningKeys", pb.ListSigningKeysRequest(), timeout_s
+        )
         return [types.SigningKey(key.id, key.public_key) for key in response.keys]
 
-    async def _call(self, method: str, request: object, options: CallOptions) -> Any:
+    async def _call(self, method: str, request: object, timeout_s: float) -> Any:
         if method in _READS:
             kind = RequestKind.READ
         else:
             kind = RequestKind.DEDUPLICATED_WRITE if getattr(request, "idempotency_key", "") else RequestKind.WRITE
         return await self._invoke(
-            lambda target: getattr(SubscriptionsStub(self._channel(target)), method), request, options.timeout_s, kind
+            lambda target: getattr(SubscriptionsStub(self._channel(target)), method), request, timeout_s, kind
         )
 
 

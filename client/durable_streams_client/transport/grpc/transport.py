@@ -4,16 +4,15 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from random import SystemRandom
 from typing import TYPE_CHECKING, Any
 
 import grpc
 
 from durable_streams_client import errors
 from durable_streams_client._internal import encoding
-from durable_streams_client._internal.retry import RequestKind, RetryState
-from durable_streams_client.errors import DurableStreamError
+from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.transport.advice import find_advice
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.discovery import NodeDiscovery
@@ -21,6 +20,7 @@ from durable_streams_client.transport.grpc.follower import Follower
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
 from durable_streams_client.transport.grpc.writer import Writer, WriterPool
+from durable_streams_client.transport.retry_loop import RANDOM, retry_request
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     UNBOUNDED,
@@ -35,7 +35,6 @@ from durable_streams_client.types import (
     Page,
     ReadBounds,
     RenewLeaseRequest,
-    RenewLeaseResult,
     ReplaceMetadataRequest,
     Token,
 )
@@ -79,8 +78,6 @@ CHANNEL_OPTIONS = [
 
 _READ = f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/Read"
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
-
-RANDOM = SystemRandom()
 
 
 class GrpcTransport:
@@ -134,19 +131,19 @@ class GrpcTransport:
         """Queue a metadata replacement on the ``Write`` RPC, in order with the stream's other writes."""
         return self._writers.writer_for(request.path).send(request, timeout_s)
 
-    def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[RenewLeaseResult]:
+    def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> Awaitable[int]:
         """Call ``RenewLease`` for a heartbeat. Queue any other renewal on the ``Write`` RPC, in order."""
         if request.is_heartbeat:
             return self._send_heartbeat(request, timeout_s)
         return self._writers.writer_for(request.path).send(request, timeout_s)
 
-    async def _send_heartbeat(self, request: RenewLeaseRequest, timeout_s: float) -> RenewLeaseResult:
+    async def _send_heartbeat(self, request: RenewLeaseRequest, timeout_s: float) -> int:
         # A heartbeat stores nothing, so the retry rules of a read apply.
         message = codec.encode_renew_lease(request)
-        response = await self._invoke(
+        response: pb.RenewLeaseResponse = await self._invoke(
             lambda target: self._stub(target).RenewLease, message, timeout_s, path=request.path
         )
-        return RenewLeaseResult(response.duration_ms)
+        return response.duration_ms
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
@@ -219,49 +216,39 @@ class GrpcTransport:
 
         ``method`` returns the stub's method for a target. A call with a ``path`` prefers the nodes of its shard.
         """
-        deadline_s = _now() + timeout_s
-        retries = RetryState(kind, deadline_s, RANDOM.random)
-        while True:
-            started_s = _now()
-            routes = self._table.default if path is None else self._table.routes_for(path)
-            try:
-                return await self._attempt(routes, method, request, deadline_s, is_write=kind is not RequestKind.READ)
-            except DurableStreamError as error:
-                delay_s = retries.on_failure(error, started_s, _now())
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._closed.wait(), delay_s)
+        deadline_s = loop_time() + timeout_s
+        attempt = partial(self._attempt, path, method, request, deadline_s, is_write=kind is not RequestKind.READ)
+        response, _ = await retry_request(attempt, kind, deadline_s, self._sleep_unless_closed)
+        return response
+
+    async def _sleep_unless_closed(self, delay_s: float) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._closed.wait(), delay_s)
 
     async def _attempt(
-        self, routes: Routes, method: Callable[[str], Any], request: object, deadline_s: float, *, is_write: bool
+        self, path: str | None, method: Callable[[str], Any], request: object, deadline_s: float, *, is_write: bool
     ) -> Any:
-        target = routes.choose(_now())
+        routes = self._table.default if path is None else self._table.routes_for(path)
+        target = routes.choose(loop_time())
         call, metadata = method(target), self._metadata()
-        timeout_s = min(ATTEMPT_TIMEOUT_S, max(deadline_s - _now(), 0.001))
+        timeout_s = min(ATTEMPT_TIMEOUT_S, max(deadline_s - loop_time(), 0.001))
         try:
             async with routes.interrupt_if_stale(target, is_write=is_write):
                 response = await call(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            raise self._handle_rpc_error(routes, target, error, is_write=is_write) from None
+            failure = decode_status(target, error, is_write=is_write)
+            if isinstance(failure, errors.UnavailableError | errors.OutcomeUnknownError):
+                routes.mark_failed(target, loop_time())
+            raise failure from None
         except asyncio.CancelledError:
-            if is_write and self._closed.is_set():
+            if not self._closed.is_set():
+                raise  # The caller was cancelled.
+            if is_write:
                 message = "the client was closed; the request may or may not have taken effect"
                 raise errors.OutcomeUnknownError(message) from None
-            raise self._cancellation_error() from None
+            raise errors.ClientClosedError("this client was closed") from None
         routes.mark_healthy(target)
         return response
-
-    def _cancellation_error(self) -> BaseException:
-        """Return the exception for a cancelled call, depending on whether the client was closed."""
-        return errors.ClientClosedError("this client was closed") if self._closed.is_set() else asyncio.CancelledError()
-
-    def _handle_rpc_error(
-        self, routes: Routes, target: str, error: grpc.aio.AioRpcError, *, is_write: bool = False
-    ) -> DurableStreamError:
-        """Return the exception for a failed call, and mark the node as failed if it is unavailable."""
-        failure = decode_status(target, error, is_write=is_write)
-        if isinstance(failure, errors.UnavailableError | errors.OutcomeUnknownError):
-            routes.mark_failed(target, _now())
-        return failure
 
     # -------------------------------------------------------------------------------------------------------- channels
 
@@ -329,10 +316,7 @@ def create_metadata_provider(token: Token | None) -> MetadataProvider:
     """Return a provider of authorization metadata. It raises ``UnavailableError`` if a token function fails."""
     if token is None:
         return tuple
-    if callable(token):
-        return lambda: (("authorization", f"Bearer {encoding.resolve_token(token)}"),)
-    metadata = (("authorization", f"Bearer {token}"),)
-    return lambda: metadata
+    return lambda: (("authorization", f"Bearer {encoding.resolve_token(token)}"),)
 
 
 async def _read_page(
@@ -363,7 +347,3 @@ async def _read_page(
         call.cancel()
     assert isinstance(page, pb.Page)
     return page
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

@@ -263,9 +263,9 @@ def decode_head(response: Response) -> types.HeadResult:
     )
 
 
-def decode_renew_lease(response: Response) -> types.RenewLeaseResult:
-    """Decode the response to a lease renewal."""
-    return types.RenewLeaseResult(round(float(response.require_header("stream-lease-duration")) * 1000))
+def decode_renew_lease(response: Response) -> int:
+    """Return the duration of a renewed lease, in milliseconds."""
+    return round(float(response.require_header("stream-lease-duration")) * 1000)
 
 
 def decode_list(response: Response) -> types.Listing:
@@ -353,25 +353,6 @@ def parse_unix_ms(value: str | None) -> int | None:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestInfo:
-    """The parts of a request that are needed to interpret an error response."""
-
-    method: str
-    path: str
-    """The URL's path and query, as sent."""
-    headers: Headers
-
-    @property
-    def is_write(self) -> bool:
-        """Whether the method changes state."""
-        return self.method in WRITE_METHODS
-
-    def has_header(self, name: bytes) -> bool:
-        """Return whether the request had this header."""
-        return any(name == sent_name for sent_name, _ in self.headers)
-
-
-@dataclass(frozen=True, slots=True)
 class _ErrorResponse:
     """The body fields and headers of an error response."""
 
@@ -448,22 +429,23 @@ def is_subscription_client_error(path: str, status: int) -> bool:
     return path.startswith(RESERVED_PREFIX) and 400 <= status < 500 and status not in (408, 429)
 
 
-def decode_error(response: Response, request: RequestInfo) -> DurableStreamError:
-    """Return the exception for an error response."""
+def decode_error(response: Response, method: str, path: str, request_headers: Headers) -> DurableStreamError:
+    """Return the exception for an error response. ``path`` is the request's URL path and query, as sent."""
     code, message, field = "", "", ""
     try:
         body = json.loads(response.body)["error"]
         code, message, field = str(body["code"]), str(body["message"]), str(body.get("field", ""))
     except (ValueError, LookupError, TypeError, RecursionError):
-        message = f"the server responded {response.status} to {request.method} {request.path}{_quote_body(response)}"
+        message = f"the server responded {response.status} to {method} {path}{_quote_body(response)}"
     if response.status == 401:
         return errors.AuthenticationError(message)
-    factory = _ERRORS.get(code or _infer_code(response, request)) or _ERRORS.get(_STATUSES.get(response.status, ""))
+    known_code = code or _infer_code(response, method, dict(request_headers))
+    factory = _ERRORS.get(known_code) or _ERRORS.get(_STATUSES.get(response.status, ""))
     if factory is None and response.status == 403:
         return errors.PermissionDeniedError(message)
     if factory is None and response.status >= 500 and response.status != 501:
         # A proxy may respond with 502, 503 or 504 after the server has applied the request.
-        return errors.OutcomeUnknownError(message) if request.is_write else errors.UnavailableError(message)
+        return errors.OutcomeUnknownError(message) if method in WRITE_METHODS else errors.UnavailableError(message)
     if factory is None:
         return DurableStreamError(message)
     details = _ErrorResponse(message, field, response.headers)
@@ -472,17 +454,17 @@ def decode_error(response: Response, request: RequestInfo) -> DurableStreamError
     return factory(details)
 
 
-def _infer_code(response: Response, request: RequestInfo) -> str:
+def _infer_code(response: Response, method: str, request_headers: Mapping[bytes, bytes]) -> str:
     """Infer the error code of a response that has none.
 
     Responses to HEAD have no code, and neither do those from a reverse proxy or another server implementation.
     Errors that share a status are distinguished by the response headers or, failing that, by the request's method and
     headers (PROTOCOL 4.2, 5.1, 5.2). Return an empty string if the caller should map the status alone.
     """
-    match response.status, request.method:
+    match response.status, method:
         case 403, _ if "producer-epoch" in response.headers:
             return "producer_fenced"
-        case 404, "PUT" if request.has_header(b"stream-forked-from"):
+        case 404, "PUT" if b"stream-forked-from" in request_headers:
             return "source_not_found"
         case 409, "PUT":
             return "config_mismatch"
@@ -491,8 +473,8 @@ def _infer_code(response: Response, request: RequestInfo) -> str:
                 return "stream_closed"
             if "producer-expected-seq" in response.headers:
                 return "sequence_gap"
-            return "sequence_regression" if request.has_header(b"stream-seq") else "content_type_mismatch"
-        case 410, method:
+            return "sequence_regression" if b"stream-seq" in request_headers else "content_type_mismatch"
+        case 410, _:
             return "offset_gone" if method == "GET" else "deleted"
         case _:
             return ""

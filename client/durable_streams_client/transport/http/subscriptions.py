@@ -1,27 +1,21 @@
 """Subscription operations over HTTP (PROTOCOL 6, 7). Does not import httpx."""
 
-import asyncio
 import base64
 import json
-from collections.abc import Sequence
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
 from urllib.parse import quote
 
 from durable_streams_client import errors, types
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.http import codec
-from durable_streams_client.types import CallOptions, SubscriptionInfo, SubscriptionLeaseRef
+from durable_streams_client.types import Offset, SubscriptionInfo, SubscriptionLeaseRef
 
 _COLLECTION = f"{codec.RESERVED_PREFIX}subscriptions"
+_STATUS_ERRORS = {400: errors.BadRequestError, 401: errors.AuthenticationError, 403: errors.PermissionDeniedError}
 
-
-class Send(Protocol):
-    """The signature of ``HttpTransport._request``."""
-
-    async def __call__(
-        self, method: str, path: str, deadline_s: float, headers: codec.Headers, body: bytes
-    ) -> codec.Response:
-        """Send a request, and retry it until the event loop time ``deadline_s``."""
-        ...
+Send = Callable[[str, str, float, codec.Headers, bytes], Awaitable[codec.Response]]
+"""``HttpTransport._request``, which takes the method, the path, the deadline, the headers and the body."""
 
 
 class HttpSubscriptions:
@@ -33,9 +27,7 @@ class HttpSubscriptions:
     def __init__(self, send: Send) -> None:
         self._send = send
 
-    async def create(
-        self, name: str, spec: types.SubscriptionSpec, options: CallOptions
-    ) -> tuple[SubscriptionInfo, bool]:
+    async def create(self, name: str, spec: types.SubscriptionSpec, timeout_s: float) -> SubscriptionInfo:
         """Send ``PUT /subscriptions/NAME``."""
         fields = {
             "lease_ttl_ms": spec.lease_ttl_ms,
@@ -47,66 +39,68 @@ class HttpSubscriptions:
             "wake_stream": spec.wake_stream,
         }
         body = {key: value for key, value in fields.items() if value is not None}
-        response = await self._request("PUT", _path(name), _deadline(options), body)
-        return _decode_info(json.loads(response.body)), response.status == 201
+        response = await self._request("PUT", _path(name), timeout_s, body)
+        return _decode_info(json.loads(response.body))
 
-    async def get(self, name: str, options: CallOptions) -> SubscriptionInfo:
+    async def get(self, name: str, timeout_s: float) -> SubscriptionInfo:
         """Send ``GET /subscriptions/NAME``."""
-        return _decode_info(json.loads((await self._request("GET", _path(name), _deadline(options))).body))
+        return _decode_info(json.loads((await self._request("GET", _path(name), timeout_s)).body))
 
-    async def list_all(self, options: CallOptions) -> list[SubscriptionInfo]:
+    async def list_all(self, timeout_s: float) -> list[SubscriptionInfo]:
         """Send ``GET /subscriptions``, which is this server's extension to the protocol."""
-        response = await self._request("GET", _COLLECTION, _deadline(options))
+        response = await self._request("GET", _COLLECTION, timeout_s)
         return [_decode_info(info) for info in json.loads(response.body)["subscriptions"]]
 
-    async def delete(self, name: str, options: CallOptions) -> None:
+    async def delete(self, name: str, timeout_s: float) -> None:
         """Send ``DELETE /subscriptions/NAME``."""
-        await self._request("DELETE", _path(name), _deadline(options))
+        await self._request("DELETE", _path(name), timeout_s)
 
-    async def link(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+    async def link(self, name: str, paths: Sequence[str], timeout_s: float) -> None:
         """Send ``POST /subscriptions/NAME/streams``."""
-        await self._request("POST", f"{_path(name)}/streams", _deadline(options), {"streams": paths})
+        await self._request("POST", f"{_path(name)}/streams", timeout_s, {"streams": paths})
 
-    async def unlink(self, name: str, paths: Sequence[str], options: CallOptions) -> None:
+    async def unlink(self, name: str, paths: Sequence[str], timeout_s: float) -> None:
         """Send ``DELETE /subscriptions/NAME/streams/PATH`` for each path, and stop at the first failure."""
-        deadline_s = _deadline(options)
+        deadline_s = loop_time() + timeout_s
         for path in paths:
-            await self._request("DELETE", f"{_path(name)}/streams/{quote(path)}", deadline_s)
+            await self._request("DELETE", f"{_path(name)}/streams/{quote(path)}", deadline_s - loop_time())
 
-    async def claim(self, name: str, worker: str, options: CallOptions) -> types.SubscriptionLeaseGrant:
+    async def claim(
+        self, name: str, worker: str, idempotency_key: str, timeout_s: float
+    ) -> types.SubscriptionLeaseGrant:
         """Send ``POST /subscriptions/NAME/claim``."""
         body = {"worker": worker}
-        response = await self._request("POST", f"{_path(name)}/claim", _deadline(options), body)
+        response = await self._request("POST", f"{_path(name)}/claim", timeout_s, body)
         document = json.loads(response.body)
         return decode_grant(name, document, document["token"], document["lease_ttl_ms"] / 1000)
 
     async def ack(
-        self, lease: SubscriptionLeaseRef, acks: Sequence[types.StreamAck], options: CallOptions, *, done: bool
+        self, lease: SubscriptionLeaseRef, offsets: Mapping[str, Offset], timeout_s: float, *, done: bool
     ) -> bool:
         """Send ``POST /subscriptions/NAME/ack``."""
-        offsets = [{"stream": ack.path, "offset": ack.offset} for ack in acks]
-        body = {"wake_id": lease.wake_id, "generation": lease.generation, "acks": offsets, "done": done}
+        acks = [{"stream": path, "offset": offset} for path, offset in offsets.items()]
+        body = {"wake_id": lease.wake_id, "generation": lease.generation, "acks": acks, "done": done}
         path = f"{_path(lease.subscription)}/ack"
-        response = await self._request("POST", path, _deadline(options), body, token=lease.token)
+        response = await self._request("POST", path, timeout_s, body, token=lease.token)
         return bool(json.loads(response.body)["next_wake"])
 
-    async def release(self, lease: SubscriptionLeaseRef, options: CallOptions) -> None:
+    async def release(self, lease: SubscriptionLeaseRef, timeout_s: float) -> None:
         """Send ``POST /subscriptions/NAME/release``."""
         body = {"wake_id": lease.wake_id, "generation": lease.generation}
-        await self._request("POST", f"{_path(lease.subscription)}/release", _deadline(options), body, token=lease.token)
+        await self._request("POST", f"{_path(lease.subscription)}/release", timeout_s, body, token=lease.token)
 
-    async def signing_keys(self, options: CallOptions) -> list[types.SigningKey]:
+    async def signing_keys(self, timeout_s: float) -> list[types.SigningKey]:
         """Send ``GET /jwks.json``."""
-        return decode_jwks((await self._request("GET", f"{codec.RESERVED_PREFIX}jwks.json", _deadline(options))).body)
+        return decode_jwks((await self._request("GET", f"{codec.RESERVED_PREFIX}jwks.json", timeout_s)).body)
 
     async def _request(
-        self, method: str, path: str, deadline_s: float, body: object = None, *, token: str = ""
+        self, method: str, path: str, timeout_s: float, body: object = None, *, token: str = ""
     ) -> codec.Response:
         headers: codec.Headers = [(b"content-type", b"application/json")]
         if token:
             headers.append((b"authorization", f"Bearer {token}".encode()))
         content = json.dumps(body).encode() if body is not None else b""
-        response = await self._send(method, path, deadline_s, headers, content)
+        response = await self._send(method, path, loop_time() + timeout_s, headers, content)
         if response.status >= 300:
             raise _decode_error(response)
         return response
@@ -149,10 +143,6 @@ def decode_base64url(text: str) -> bytes:
 
 def _path(name: str) -> str:
     return f"{_COLLECTION}/{quote(name, safe='')}"
-
-
-def _deadline(options: CallOptions) -> float:
-    return asyncio.get_running_loop().time() + options.timeout_s
 
 
 def _decode_info(document: Any) -> SubscriptionInfo:
@@ -222,12 +212,4 @@ def _decode_error(response: codec.Response) -> errors.DurableStreamError:
     if code == errors.OutcomeUnknownError.code:
         return errors.OutcomeUnknownError(message)
     rejection = errors.Rejection(code, message, error.get("current_holder"), error.get("generation"))
-    match response.status:
-        case 400:
-            return rejection.to_error(errors.BadRequestError(message))
-        case 401:
-            return rejection.to_error(errors.AuthenticationError(message))
-        case 403:
-            return rejection.to_error(errors.PermissionDeniedError(message))
-        case _:
-            return rejection.to_error(errors.SubscriptionError(message))
+    return rejection.to_error(_STATUS_ERRORS.get(response.status, errors.SubscriptionError)(message))

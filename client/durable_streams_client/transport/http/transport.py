@@ -6,18 +6,19 @@ import ssl
 from collections.abc import AsyncGenerator, Mapping
 from dataclasses import replace
 from functools import cache, partial
-from random import SystemRandom
 from weakref import WeakValueDictionary
 
 import httpx
 
 from durable_streams_client import errors
-from durable_streams_client._internal.retry import RequestKind, RetryState
+from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice, with_advice
+from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.http import codec
-from durable_streams_client.transport.http.codec import WRITE_METHODS, RequestInfo, decode_error
+from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
+from durable_streams_client.transport.retry_loop import retry_request
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     UNBOUNDED,
@@ -31,7 +32,6 @@ from durable_streams_client.types import (
     Page,
     ReadBounds,
     RenewLeaseRequest,
-    RenewLeaseResult,
     ReplaceMetadataRequest,
     Token,
 )
@@ -42,7 +42,6 @@ ATTEMPT_TIMEOUT_S = 40.0
 MAX_CONNECTIONS = 200
 PROBE_SEQ = 2**53 - 1
 """A producer sequence number that no stream expects. The rejection reports the one that it does expect."""
-RANDOM = SystemRandom()
 
 
 @cache
@@ -131,7 +130,7 @@ class HttpTransport:
     async def _append(
         self, request: AppendRequest, headers: codec.Headers, timeout_s: float, lock: asyncio.Lock
     ) -> AppendResult:
-        deadline_s, started = _now() + timeout_s, False
+        deadline_s, started = loop_time() + timeout_s, False
         try:
             try:
                 async with asyncio.timeout(timeout_s):
@@ -184,24 +183,32 @@ class HttpTransport:
     async def create(self, request: CreateRequest, timeout_s: float) -> CreateResult:
         """Send a PUT."""
         headers = codec.create_headers(request, self._base)
-        return codec.decode_create(await self._request("PUT", request.path, _now() + timeout_s, headers, request.body))
+        return codec.decode_create(
+            await self._request("PUT", request.path, loop_time() + timeout_s, headers, request.body)
+        )
 
     async def delete(self, path: str, timeout_s: float) -> bool:
         """Send a DELETE. Always return False, because HTTP does not report whether data is retained for forks."""
-        await self._request("DELETE", path, _now() + timeout_s)
+        await self._request("DELETE", path, loop_time() + timeout_s)
         return False
 
     async def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> str:
         """Send a PATCH."""
         headers = codec.replace_metadata_headers(request)
-        response = await self._request("PATCH", request.path, _now() + timeout_s, headers)
+        response = await self._request("PATCH", request.path, loop_time() + timeout_s, headers)
         return response.require_header("stream-metadata-version")
 
-    async def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> RenewLeaseResult:
+    async def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> int:
         """Send a PATCH with ``Stream-Lease``."""
         headers, body = codec.renew_lease_headers(request), request.final_message or b""
         response = await self._request(
-            "PATCH", request.path, _now() + timeout_s, headers, body, is_deduplicated=True, client=self._lease_client
+            "PATCH",
+            request.path,
+            loop_time() + timeout_s,
+            headers,
+            body,
+            is_deduplicated=True,
+            client=self._lease_client,
         )
         return codec.decode_renew_lease(response)
 
@@ -209,19 +216,19 @@ class HttpTransport:
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         """Send a HEAD."""
-        return codec.decode_head(await self._request("HEAD", path, _now() + timeout_s))
+        return codec.decode_head(await self._request("HEAD", path, loop_time() + timeout_s))
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> Listing:
         """Send a GET to the base URL."""
         params = {"prefix": prefix, "after": after, "limit": str(limit)}
-        return codec.decode_list(await self._request("GET", "", _now() + timeout_s, params=params))
+        return codec.decode_list(await self._request("GET", "", loop_time() + timeout_s, params=params))
 
     async def read(
         self, path: str, offset: Offset, max_bytes: int, timeout_s: float, bounds: ReadBounds = UNBOUNDED
     ) -> Page:
         """Send a GET. ``max_bytes`` is ignored, because the server chooses the page size."""
         params = codec.read_params(offset, bounds)
-        return codec.decode_page(params, await self._request("GET", path, _now() + timeout_s, params=params))
+        return codec.decode_page(params, await self._request("GET", path, loop_time() + timeout_s, params=params))
 
     async def follow(
         self, path: str, offset: Offset, max_bytes: int, bounds: ReadBounds = UNBOUNDED
@@ -229,7 +236,7 @@ class HttpTransport:
         """Yield pages from consecutive long polls (PROTOCOL 5.7)."""
         params = codec.read_params(offset, bounds)
         while True:
-            response = await self._attempt("GET", path, [], b"", params, _now() + ATTEMPT_TIMEOUT_S)
+            response = await self._attempt("GET", path, [], b"", params, loop_time() + ATTEMPT_TIMEOUT_S)
             page = codec.decode_page(params, response)
             yield page
             if page.closed:
@@ -255,16 +262,9 @@ class HttpTransport:
             kind = RequestKind.READ
         else:
             kind = RequestKind.DEDUPLICATED_WRITE if is_deduplicated else RequestKind.WRITE
-        retries = RetryState(kind, deadline_s, RANDOM.random)
-        while True:
-            started_s = _now()
-            try:
-                response = await self._attempt(method, path, headers or [], body, params, deadline_s, client)
-            except DurableStreamError as error:
-                delay_s = retries.on_failure(error, started_s, _now())
-            else:
-                return replace(response, resent=retries.maybe_applied)
-            await asyncio.sleep(delay_s)
+        attempt = partial(self._attempt, method, path, headers or [], body, params, deadline_s, client)
+        response, maybe_applied = await retry_request(attempt, kind, deadline_s)
+        return replace(response, resent=maybe_applied)
 
     async def _attempt(
         self,
@@ -281,7 +281,7 @@ class HttpTransport:
         if any(name == b"authorization" for name, _ in headers):  # A worker's lease token replaces the client's token.
             common = [header for header in common if header[0] != b"authorization"]
         url = f"{self._base}/{codec.quote_path(path)}" if path else self._base
-        remaining_s = max(min(ATTEMPT_TIMEOUT_S, deadline_s - _now()), 0.001)
+        remaining_s = max(min(ATTEMPT_TIMEOUT_S, deadline_s - loop_time()), 0.001)
         request = asyncio.ensure_future(
             (client or self._client).request(
                 method,
@@ -318,7 +318,7 @@ class HttpTransport:
         result = codec.Response(response.status_code, response.headers, response.content)
         if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
             raw_path = response.request.url.raw_path.decode()
-            raise decode_error(result, RequestInfo(method, raw_path, headers))
+            raise decode_error(result, method, raw_path, headers)
         return result
 
     def _describe(self, error: httpx.RequestError) -> str:
@@ -337,7 +337,7 @@ class HttpTransport:
     async def check_connection(self, timeout_s: float) -> None:
         """Send an OPTIONS request, which needs no token or leader."""
         try:
-            await self._attempt("OPTIONS", "", [], b"", None, _now() + timeout_s)
+            await self._attempt("OPTIONS", "", [], b"", None, loop_time() + timeout_s)
         except DurableStreamError as error:
             if find_advice(str(error)):
                 raise
@@ -356,7 +356,3 @@ class HttpTransport:
             await asyncio.wait(tasks)
         await self._client.aclose()
         await self._lease_client.aclose()
-
-
-def _now() -> float:
-    return asyncio.get_running_loop().time()

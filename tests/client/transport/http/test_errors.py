@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from durable_streams_client import errors as e
-from durable_streams_client.transport.http.codec import RequestInfo, Response, decode_error
+from durable_streams_client.transport.http.codec import Response, decode_error
 
 CLOSED = {"stream-closed": "True", "stream-next-offset": "7"}
 GAP = {"producer-expected-seq": "3", "producer-received-seq": "5"}
@@ -20,8 +20,7 @@ def decode(
     path: str = "/v1/stream/s",
 ) -> e.DurableStreamError:
     return decode_error(
-        Response(status, headers or {}, body),
-        RequestInfo(method, path, [(name.encode(), b"x") for name in request_headers]),
+        Response(status, headers or {}, body), method, path, [(name.encode(), b"x") for name in request_headers]
     )
 
 

@@ -1,14 +1,15 @@
 """The SDK's worker against three shards, one of which goes down between a read and its acknowledgement."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Mapping
 from typing import Any, TypeVar
+from uuid import uuid4
 
 import pytest
 
 from durable_streams_client.errors import NoWorkError, UnavailableError
 from durable_streams_client.subscriptions.worker import Worker, WorkItem
-from durable_streams_client.types import NOW, CallOptions, Page, StreamAck, SubscriptionLeaseGrant, SubscriptionLeaseRef
+from durable_streams_client.types import NOW, Page, StreamAck, SubscriptionLeaseGrant, SubscriptionLeaseRef
 from durable_streams_cluster.api import interface
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.common.errors import Unavailable
@@ -35,13 +36,14 @@ class DirectTransport:
     def shard_of(self, path: str) -> int:
         return 0
 
-    async def claim(self, name: str, worker: str, options: CallOptions) -> SubscriptionLeaseGrant:
-        return await _call(self._node.api.claim(name, worker, PRINCIPAL, options.idempotency_key), options.timeout_s)
+    async def claim(self, name: str, worker: str, idempotency_key: str, timeout_s: float) -> SubscriptionLeaseGrant:
+        return await _call(self._node.api.claim(name, worker, PRINCIPAL, idempotency_key), timeout_s)
 
     async def ack(
-        self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], options: CallOptions, *, done: bool
+        self, lease: SubscriptionLeaseRef, offsets: Mapping[str, str], timeout_s: float, *, done: bool
     ) -> bool:
-        return await _call(self._node.api.ack(lease, acks, options.idempotency_key, done=done), options.timeout_s)
+        acks = [StreamAck(path, offset) for path, offset in offsets.items()]
+        return await _call(self._node.api.ack(lease, acks, uuid4().hex, done=done), timeout_s)
 
     async def read(self, path: str, offset: str, *_: Any) -> Page:
         at = interface.OffsetSentinel(offset) if offset in ("-1", NOW) else offsets.parse(offset)
