@@ -158,7 +158,7 @@ async def test_state_views_of_an_unreachable_shard_do_not_delay_other_views() ->
 
 
 def proxy_on(node: ShardNode, *responses: FakeResponse) -> ProxyProcess:
-    world = SimpleNamespace(streams=node.router, limits=node.world.limits, clock=node.world.clock)
+    world = SimpleNamespace(**vars(node.world) | {"streams": node.router})
     return ProxyProcess(cast("World", world), *responses)
 
 
