@@ -191,6 +191,7 @@ async def test_rule_change_applies_on_every_node_and_gateway(deployment: Deploym
         """Append until permission is denied. Even without a producer, no append may have an unknown outcome."""
         async with Client(target, token=setup.mint_issuer_token, tls=setup.tls) as client:
             stream = client.stream("log", content_type="text/plain")
+            await stream.create()
             await stream.append(b"x")
             allowed.release()
             await changed.wait()
