@@ -32,8 +32,6 @@ from tests.robustness.security.pathological import HttpRequest, http_variants, r
 from tests.support.cluster_process import PORT_STRIDE, LocalCluster, is_running, running_cluster
 from tests.support.server_process import LOOPBACK, free_ports, peak_resident_mb
 
-pytestmark = pytest.mark.nightly(part="security")
-
 TIMEOUT_S = 60
 MAX_ERROR_BYTES = 4 * KIB
 """A larger error response quotes a value without truncating it."""
@@ -94,10 +92,11 @@ class CapturingTenant(Tenant):
 
 
 class Attacker:
-    """Sends the variants of each row to one node after the other, and records what went wrong."""
+    """Sends every ``stride``-th variant of each row to one node after the other, and records what went wrong."""
 
-    def __init__(self, cluster: LocalCluster, http: httpx.AsyncClient, upstream_url: str) -> None:
+    def __init__(self, cluster: LocalCluster, http: httpx.AsyncClient, upstream_url: str, stride: int) -> None:
         self._cluster = cluster
+        self._stride = stride
         self._http = http
         self._upstream_url = upstream_url
         self._tenant_ids = itertools.count()
@@ -111,7 +110,7 @@ class Attacker:
             tenant, method, request = await self._capture(row, Endpoint(url, self._http, channel, self._upstream_url))
             is_http = isinstance(request, HttpRequest)
             variants: Iterator[tuple[str, Any]] = http_variants(request) if is_http else rpc_variants(request)
-            for label, variant in variants:
+            for label, variant in itertools.islice(variants, None, None, self._stride):
                 self.sent.append((time.monotonic(), f"{name}: {label}"))
                 if is_http:
                     is_accepted, failure = await _send_http(url, variant)
@@ -209,27 +208,43 @@ async def upstream_server(port: int) -> AsyncIterator[None]:
         await runner.cleanup()
 
 
-async def attack_all_rows(cluster: LocalCluster, upstream_port: int) -> Attacker:
+async def attack_all_rows(cluster: LocalCluster, upstream_port: int, stride: int = 1) -> Attacker:
     async with upstream_server(upstream_port), httpx.AsyncClient(timeout=TIMEOUT_S, trust_env=False) as http:
-        attacker = Attacker(cluster, http, f"http://{LOOPBACK}:{upstream_port}")
+        attacker = Attacker(cluster, http, f"http://{LOOPBACK}:{upstream_port}", stride)
         for index, (name, row) in enumerate(ROWS.items()):
             await attacker.attack(name, row, index % cluster.nodes)
     return attacker
 
 
-def test_pathological_input_does_not_disturb_the_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "auth.toml").write_text(auth_file())
-    upstream_port, stop_file = free_ports(1)[0], tmp_path / "stop"
+def target_cluster(folder: Path, upstream_port: int, nodes: int) -> contextlib.AbstractContextManager[LocalCluster]:
+    (folder / "auth.toml").write_text(auth_file())
     upstream_url = f"http://{LOOPBACK}:{upstream_port}"
+    return running_cluster(
+        nodes=nodes,
+        folder=folder,
+        auth_file=str(folder / "auth.toml"),
+        long_poll_timeout="100ms",
+        proxy_secret="p" * 32,
+        proxy_allow=upstream_url,
+        proxy_routes=f"echo={upstream_url}",
+    )
+
+
+@pytest.mark.integration
+def test_sample_of_pathological_input_is_handled(tmp_path: Path) -> None:
+    """Build every request and send a few, so that a change which breaks the nightly test fails at once."""
+    upstream_port = free_ports(1)[0]
+    with target_cluster(tmp_path, upstream_port, nodes=1) as cluster:
+        attacker = asyncio.run(attack_all_rows(cluster, upstream_port, stride=100))
+    assert attacker.sent
+    assert attacker.failures == []
+
+
+@pytest.mark.nightly(part="security")
+def test_pathological_input_does_not_disturb_the_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    upstream_port, stop_file = free_ports(1)[0], tmp_path / "stop"
     with (
-        running_cluster(
-            folder=tmp_path,
-            auth_file=str(tmp_path / "auth.toml"),
-            long_poll_timeout="100ms",
-            proxy_secret="p" * 32,
-            proxy_allow=upstream_url,
-            proxy_routes=f"echo={upstream_url}",
-        ) as cluster,
+        target_cluster(tmp_path, upstream_port, nodes=3) as cluster,
         # Separate processes, because this one is busy building requests.
         ProcessPoolExecutor(cluster.nodes, multiprocessing.get_context("spawn")) as pool,
     ):
