@@ -26,12 +26,11 @@ from durable_streams_cluster.http_api.mount import MountedApp, MountedFrontend
 from durable_streams_cluster.server import open_store
 from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.environment import Environment
+from durable_streams_cluster.server.open_store import NodeStorage
 from durable_streams_cluster.server.readiness import Readiness
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.server.services import NodeServices, close_store
-from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
-from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.telemetry.tracing import create_span_factory
@@ -175,17 +174,9 @@ class EmbeddedNode:
         try:
             metrics = Metrics()
             security = Security(self._config.auth_file, None, clock=SystemClock(), supervisor=Supervisor(metrics))
-            config, stored_identity, kv = await self._open()
+            storage = await self._open()
             self.failed = asyncio.Event()
-            run = self._run = _Run(
-                config=config,
-                security=security,
-                metrics=metrics,
-                stored_identity=stored_identity,
-                kv=kv,
-                mount=self._mount,
-                failed=self.failed,
-            )
+            run = self._run = _Run(storage, security, metrics, self._mount, self.failed)
             try:
                 await run.start(grpc=self._has_grpc_listener)
             except BaseException:
@@ -216,13 +207,12 @@ class EmbeddedNode:
         if run.failure is not None and error is None:
             raise run.failure
 
-    async def _open(self) -> tuple[Config, StoredIdentity, Kv]:
-        config = self._config
-        if config.in_memory:
-            return config, open_store.create_in_memory_identity(config), MemoryKv()
-        opening = asyncio.ensure_future(asyncio.to_thread(open_store.open_single_node, config))
+    async def _open(self) -> NodeStorage[Kv]:
+        if self._config.in_memory:
+            return open_store.open_in_memory(self._config)
+        opening = asyncio.ensure_future(asyncio.to_thread(open_store.open_single_node, self._config))
         try:
-            opened = await asyncio.shield(opening)
+            return await asyncio.shield(opening)
         except DataDirLocked as locked:
             raise DataDirLocked(
                 f"{locked}. An embedded node needs exclusive use of its data directory. Next step: run a single worker "
@@ -234,7 +224,6 @@ class EmbeddedNode:
             if opening.exception() is None:
                 await asyncio.to_thread(opening.result().kv.close)
             raise
-        return opened.config, opened.stored_identity, opened.kv
 
     async def _stop(self, run: "_Run") -> None:
         stopping = asyncio.ensure_future(run.stop())
@@ -251,20 +240,11 @@ class _Run:
     """One run of an embedded node, from start to stop."""
 
     def __init__(
-        self,
-        *,
-        config: Config,
-        security: Security,
-        metrics: Metrics,
-        stored_identity: StoredIdentity,
-        kv: Kv,
-        mount: MountedApp,
-        failed: asyncio.Event,
+        self, storage: NodeStorage[Kv], security: Security, metrics: Metrics, mount: MountedApp, failed: asyncio.Event
     ) -> None:
-        self._config = config
+        config = self._config = storage.config
+        self._storage = storage
         self._security = security
-        self._stored_identity = stored_identity
-        self._kv = kv
         self._mount = mount
         self._failed = failed
         self._tasks: list[asyncio.Task[None]] = []
@@ -275,7 +255,7 @@ class _Run:
             environment=Environment(),
             authenticator=security.authenticator,
             metrics=metrics,
-            readiness=Readiness({"cluster": lambda: (self._services is not None, stored_identity.cluster)}),
+            readiness=Readiness({"cluster": lambda: (self._services is not None, storage.stored_identity.cluster)}),
             span_factory=create_span_factory(enabled=config.traces),
             standalone_reason="an embedded node cannot have peers",
         )
@@ -295,8 +275,8 @@ class _Run:
         services = self._services = NodeServices(
             core=self._core,
             config=self._config,
-            kv=self._kv,
-            stored_identity=self._stored_identity,
+            kv=self._storage.kv,
+            stored_identity=self._storage.stored_identity,
             peering=None,
             client_address=self.target or "",
             http_extensions=[],
@@ -324,7 +304,7 @@ class _Run:
             if self._services is not None:
                 await self._services.drain()
             await self._grpc.stop(SHUTDOWN_GRACE_S)
-            await close_store(self._services, self._kv)
+            await close_store(self._services, self._storage.kv)
         finally:
             for task in self._tasks:
                 task.cancel()

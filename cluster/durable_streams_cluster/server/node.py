@@ -28,6 +28,7 @@ from durable_streams_cluster.routing.peer_link import PeerLinkDialer
 from durable_streams_cluster.server import open_store
 from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.environment import Environment
+from durable_streams_cluster.server.open_store import CorruptStore, NodeStorage
 from durable_streams_cluster.server.readiness import QUORUM_LOSS_HINT, Readiness, build_ops_server
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.server.services import NodeServices, close_store
@@ -36,7 +37,6 @@ from durable_streams_cluster.storage import quarantine
 from durable_streams_cluster.storage.data_dir import DataDir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
-from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.health import verbose_report
 from durable_streams_cluster.telemetry.metrics import GcPauseMonitor, Metrics
@@ -89,38 +89,20 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
 async def open_node(config: Config, security: Security, metrics: Metrics) -> "Node":
     """Open the store and build a node on it. If the store is corrupt, build a node that rejoins its cluster."""
     if config.in_memory:
-        return Node(
-            config=config,
-            security=security,
-            metrics=metrics,
-            stored_identity=open_store.create_in_memory_identity(config),
-            file=None,
-            store=MemoryKv(),
-        )
+        return Node(open_store.open_in_memory(config), security, metrics)
+    storage: NodeStorage[Kv | CorruptStore]
     try:
-        opened = await asyncio.to_thread(open_store.open_directory, config)
+        storage = await asyncio.to_thread(open_store.open_directory, config)
     except CorruptData as corruption:
         previous = await asyncio.to_thread(open_store.mark_corrupt, config, corruption)
         if previous is None:
             raise
         log.critical("store is corrupt and needs repair", extra={"fields": {"error": corruption.diagnosis}})
         await asyncio.to_thread(open_store.check_repairable, config, previous, corruption)
-        return Node(
-            config=config,
-            security=security,
-            metrics=metrics,
-            stored_identity=StoredIdentity(previous.node, SystemRandom().getrandbits(63) or 1),
-            file=IdentityFile(Path(config.data_dir)),
-            store=open_store.CorruptStore(previous, corruption.diagnosis),
-        )
-    return Node(
-        config=opened.config,
-        security=security,
-        metrics=metrics,
-        stored_identity=opened.stored_identity,
-        file=opened.file,
-        store=opened.kv,
-    )
+        identity = StoredIdentity(previous.node, SystemRandom().getrandbits(63) or 1)
+        store = CorruptStore(previous, corruption.diagnosis)
+        storage = NodeStorage(config, identity, IdentityFile(Path(config.data_dir)), store)
+    return Node(storage, security, metrics)
 
 
 class Node:
@@ -130,29 +112,17 @@ class Node:
     in ``NodeCore``, and everything else is in ``NodeServices``.
 
     Args:
-        config: The node's configuration.
+        storage: The node's store and identity. A corrupt store is replaced with an empty one after the node has
+            rejoined its previous cluster under its previous name.
         security: Its authenticator and certificates.
         metrics: Its metrics.
-        stored_identity: Its identity.
-        file: Persists the identity. If None, the node has no peer listener and cannot have peers.
-        store: The open store, or a description of a corrupt one. A corrupt store is replaced with an empty one after
-            the node has rejoined its previous cluster under its previous name.
     """
 
-    def __init__(
-        self,
-        *,
-        config: Config,
-        security: Security,
-        metrics: Metrics,
-        stored_identity: StoredIdentity,
-        file: IdentityFile | None,
-        store: Kv | open_store.CorruptStore,
-    ) -> None:
-        self._config = config
+    def __init__(self, storage: NodeStorage[Kv | CorruptStore], security: Security, metrics: Metrics) -> None:
+        config = self._config = storage.config
         self._security = security
-        self._stored_identity = stored_identity
-        self._store = store
+        self._stored_identity = storage.stored_identity
+        self._store = storage.kv
         environment = Environment()
         self._failed = asyncio.Event()
         self._failure: BaseException | None = None
@@ -171,7 +141,7 @@ class Node:
             metrics=metrics,
             readiness=Readiness({"cluster": self._check_cluster}),
             span_factory=self._span_factory,
-            create_peers=partial(self._create_peer_endpoint, file) if file is not None else None,
+            create_peers=partial(self._create_peer_endpoint, storage.file) if storage.file is not None else None,
             standalone_reason="an in-memory node (--in-memory) cannot have peers",
             diagnostics={
                 "settings.toml": config.values.to_toml,
@@ -201,7 +171,7 @@ class Node:
             dialer = partial(PeerLinkDialer, limits=PeerLimits(), certificates=self._security.peer_certificates)
             peering = Peering(self._peers, await self._join(), dialer, DirectoryFile(Path(self._config.data_dir)))
             self._stored_identity = peering.joined.stored_identity
-        kv = await self._create_store() if isinstance(self._store, open_store.CorruptStore) else self._store
+        kv = await self._create_store() if isinstance(self._store, CorruptStore) else self._store
 
         services = self._services = NodeServices(
             core=self._core,
@@ -261,7 +231,7 @@ class Node:
         await self._grpc.stop(SHUTDOWN_GRACE_S)
         if self._peers is not None:
             await self._peers.stop()
-        kv = None if isinstance(self._store, open_store.CorruptStore) else self._store
+        kv = None if isinstance(self._store, CorruptStore) else self._store
         await close_store(self._services, kv)
 
     def _fail(self, error: BaseException) -> None:
@@ -270,7 +240,7 @@ class Node:
 
     async def _join(self) -> JoinResult:
         """Bootstrap or join a cluster. With a corrupt store, rejoin the previous cluster and quarantine the store."""
-        if not isinstance(self._store, open_store.CorruptStore):
+        if not isinstance(self._store, CorruptStore):
             return await self._core.join()
         directory = Path(self._config.data_dir)
         lock = await asyncio.to_thread(DataDir.lock, directory)
@@ -333,11 +303,9 @@ class Node:
         services = self._services
         if services is None:
             wait_reason = self._peers.wait_reason if self._peers is not None else "starting"
-            if isinstance(self._store, open_store.CorruptStore):
-                text = (
-                    f"waiting to rejoin the cluster ({wait_reason}) because the store is corrupt: {self._store.reason}"
-                )
-                return False, f"{text}. {QUORUM_LOSS_HINT}"
+            if isinstance(self._store, CorruptStore):
+                text = f"waiting to rejoin the cluster ({wait_reason}) because the store is corrupt"
+                return False, f"{text}: {self._store.reason}. {QUORUM_LOSS_HINT}"
             return False, wait_reason
         conflict = services.membership.cluster_conflict if services.membership is not None else ""
         problem = services.driver.status().removal_notice or conflict

@@ -4,7 +4,7 @@ import logging
 from dataclasses import replace
 from pathlib import Path
 from random import SystemRandom
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, StorageError
 from durable_streams_cluster.common.ids import NodeId
@@ -18,10 +18,13 @@ from durable_streams_cluster.storage.ballast import stat_disk
 from durable_streams_cluster.storage.data_dir import check_shard_count
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity, read_recovered_identity
 from durable_streams_cluster.storage.kv import ColumnFamily, Kv, WriteBatch
+from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.storage.stream_store import StreamStore
 
 log = logging.getLogger(__name__)
+
+StoreT = TypeVar("StoreT", covariant=True)
 
 
 class CorruptStore(NamedTuple):
@@ -31,17 +34,18 @@ class CorruptStore(NamedTuple):
     reason: str
 
 
-class OpenDataDir(NamedTuple):
-    """An open data directory, locked by this process."""
+class NodeStorage(NamedTuple, Generic[StoreT]):
+    """The store and the identity that a node is built on. This process holds the lock of an open data directory."""
 
     config: Config
     """The configuration, with its limits adjusted to the size of the disk."""
     stored_identity: StoredIdentity
-    file: IdentityFile
-    kv: RocksKv
+    file: IdentityFile | None
+    """Persists the identity. None on an in-memory node, which cannot have peers."""
+    kv: StoreT
 
 
-def open_directory(config: Config) -> OpenDataDir:
+def open_directory(config: Config) -> NodeStorage[Kv]:
     """Open the store and load its identity.
 
     Raises:
@@ -55,13 +59,13 @@ def open_directory(config: Config) -> OpenDataDir:
     quarantine.check_not_marked(path)
     config, kv = open_store(config)
     try:
-        return OpenDataDir(config, load_identity(config, kv, file), file, kv)
+        return NodeStorage(config, load_identity(config, kv, file), file, kv)
     except BaseException:
         kv.close()
         raise
 
 
-def open_single_node(config: Config) -> OpenDataDir:
+def open_single_node(config: Config) -> NodeStorage[Kv]:
     """Open the data directory of a node without peers. A new directory bootstraps a single-node cluster.
 
     Raises:
@@ -73,7 +77,7 @@ def open_single_node(config: Config) -> OpenDataDir:
         stored_identity = opened.stored_identity
         if not stored_identity.bootstrapped:
             stored_identity = _single_node_identity(stored_identity.node, stored_identity.instance_id)
-            opened.file.write(stored_identity)
+            IdentityFile(Path(config.data_dir)).write(stored_identity)
         _check_single_node(config, opened.kv, stored_identity)
     except BaseException:
         opened.kv.close()
@@ -137,9 +141,11 @@ def open_store(config: Config) -> tuple[Config, RocksKv]:
     return replace(config, limits=replace(limits, max_inflight_bytes=plan.inflight_bytes)), kv
 
 
-def create_in_memory_identity(config: Config) -> StoredIdentity:
-    """Return a new identity for an in-memory node, which is always a single-node cluster."""
-    return _single_node_identity(config.node, SystemRandom().getrandbits(63) or 1)
+def open_in_memory(config: Config) -> NodeStorage[Kv]:
+    """Create an empty store and a new identity for an in-memory node, which is always a single-node cluster."""
+    return NodeStorage(
+        config, _single_node_identity(config.node, SystemRandom().getrandbits(63) or 1), None, MemoryKv()
+    )
 
 
 def _single_node_identity(node: NodeId, instance_id: int) -> StoredIdentity:

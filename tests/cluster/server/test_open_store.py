@@ -165,7 +165,7 @@ def test_rejects_single_node_start_during_multi_node_bootstrap(directory: Direct
 # --- A node without peers.
 
 
-def open_single_node(path: Path) -> open_store.OpenDataDir:
+def open_single_node(path: Path) -> open_store.NodeStorage:
     return open_store.open_single_node(
         Config.from_arguments({"data-dir": str(path), "memory-budget": 64 * MIB, "max-append-bytes": MIB})
     )
