@@ -10,7 +10,7 @@ import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from hashlib import sha256
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
@@ -21,6 +21,7 @@ from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.data_dir import CHECKPOINT_DIR
 from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
 CHUNK_BYTES = 256 * KIB
@@ -38,26 +39,10 @@ ReadFn = Callable[[], Awaitable[object]]
 SendFn = Callable[[CheckpointResponse], Awaitable[None]]
 
 
-class CheckpointStore(Protocol):
-    """A store that can create checkpoints, such as ``RocksKv``."""
-
-    def flush(self) -> None:
-        """Start flushing the memtables; see ``Kv``."""
-        ...
-
-    def is_flushing(self) -> bool:
-        """Return whether a memtable flush is still in progress."""
-        ...
-
-    def create_checkpoint(self, destination: Path) -> None:
-        """Create a data directory at the given path that contains all writes so far. Raises OSError."""
-        ...
-
-
 class CheckpointService:
     """Service that creates store checkpoints and streams them to clients, one at a time."""
 
-    def __init__(self, directory: Path, kv: CheckpointStore, driver: Driver, stored_identity: StoredIdentity) -> None:
+    def __init__(self, directory: Path, kv: RocksKv, driver: Driver, stored_identity: StoredIdentity) -> None:
         """Initialize the service for the node whose data directory is ``directory``."""
         self._checkpoint_dir = directory / CHECKPOINT_DIR
         self._kv = kv

@@ -67,27 +67,24 @@ def inspect_data_dir(path: Path) -> DataDirInfo:
 
 
 def _inspect(path: Path) -> DataDirInfo:
-    report, stored_identity = DataDirInfo(str(path)), None
+    stored_identity = None
     try:
         if not _exists(path / "db"):
             stored_identity = IdentityFile(path).read()
             is_lost = stored_identity is None or stored_identity.bootstrapped
-            return _build_report(
-                report, stored_identity, corruption=f"the store {path / 'db'} is missing" if is_lost else ""
-            )
+            corruption = f"the store {path / 'db'} is missing" if is_lost else ""
+            return _build_report(path, stored_identity, corruption=corruption)
         _exists(path / "db" / "CURRENT")  # Called only to raise OSError if the store is inaccessible.
         with contextlib.closing(ReadOnlyStore.open(path)) as kv:
             stored_identity = _read_identity(path, kv)
             quarantine.check_not_marked(path)
-            summary = (
-                unsafe_recovery.inspect_log(kv, stored_identity.initial_membership)
-                if stored_identity.bootstrapped
-                else None
-            )
+            summary = None
+            if stored_identity.bootstrapped:
+                summary = unsafe_recovery.inspect_log(kv, stored_identity.initial_membership)
             unsafe_recovery.verify_data(kv)
-            return _build_report(report, stored_identity, summary)
+            return _build_report(path, stored_identity, summary)
     except CorruptData as error:
-        return _build_report(report, stored_identity or _try_read_identity_file(path), corruption=error.diagnosis)
+        return _build_report(path, stored_identity or _try_read_identity_file(path), corruption=error.diagnosis)
 
 
 def _exists(path: Path) -> bool:
@@ -190,11 +187,9 @@ def _try_read_identity_file(path: Path) -> StoredIdentity | None:
 
 
 def _build_report(
-    report: DataDirInfo, stored_identity: StoredIdentity | None, summary: LogSummary | None = None, corruption: str = ""
+    path: Path, stored_identity: StoredIdentity | None, summary: LogSummary | None = None, corruption: str = ""
 ) -> DataDirInfo:
     if stored_identity is None:
-        return DataDirInfo(report.directory, corruption=corruption)
+        return DataDirInfo(str(path), corruption=corruption)
     cluster = stored_identity.cluster if stored_identity.bootstrapped else ""
-    return DataDirInfo(
-        report.directory, stored_identity.node, stored_identity.instance_id, cluster, summary, corruption
-    )
+    return DataDirInfo(str(path), stored_identity.node, stored_identity.instance_id, cluster, summary, corruption)

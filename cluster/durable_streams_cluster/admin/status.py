@@ -92,6 +92,7 @@ class StatusReporter:
     def local_status(self) -> NodeStatusResponse:
         """Return this node's status without contacting other nodes."""
         status, readiness = self._driver.status(), self._readiness()
+        followers = status.followers if status.role is Role.LEADER else {}
         return NodeStatusResponse(
             node=self._stored_identity.node,
             instance_id=self._stored_identity.instance_id,
@@ -109,11 +110,7 @@ class StatusReporter:
             draining=readiness.draining,
             traffic=self._traffic(),
             streams=self._driver.replica.store.committed.group_state().streams,
-            followers=[
-                FollowerProgress(node=node, match_index=progress.match) for node, progress in status.followers.items()
-            ]
-            if status.role is Role.LEADER
-            else [],
+            followers=[FollowerProgress(node=node, match_index=progress.match) for node, progress in followers.items()],
         )
 
     async def cluster_status(self, *, members_only: bool) -> StatusResponse:
@@ -142,10 +139,8 @@ class StatusReporter:
         response.term = max((report.term for report in reports), default=0)
         latest_term_reports = [report for report in reports if report.term == response.term]
         response.leader = next((report.leader for report in latest_term_reports if report.leader), "")
-        _set_lag(
-            response.members,
-            next((report for report in latest_term_reports if report.role == NodeStatusResponse.LEADER), None),
-        )
+        if leaders := [report for report in latest_term_reports if report.role == NodeStatusResponse.LEADER]:
+            _set_lag(response.members, leaders[0])
         return response
 
     async def _confirm_with_leader(self) -> bool:
@@ -178,16 +173,12 @@ class StatusReporter:
         return report
 
 
-def _set_lag(rows: Iterable[MemberStatus], leader_status: NodeStatusResponse | None) -> None:
+def _set_lag(rows: Iterable[MemberStatus], leader_status: NodeStatusResponse) -> None:
     """Set each member's match index and replication lag from the leader's status."""
-    match_indexes = (
-        {progress.node: progress.match_index for progress in leader_status.followers}
-        if leader_status is not None
-        else {}
-    )
+    match_indexes = {progress.node: progress.match_index for progress in leader_status.followers}
     for row in rows:
-        if leader_status is not None and row.member.node == leader_status.node:
+        if row.member.node == leader_status.node:
             row.lag = 0
-        elif leader_status is not None and (match := match_indexes.get(row.member.node)) is not None:
+        elif (match := match_indexes.get(row.member.node)) is not None:
             row.match_index = match
             row.lag = max(0, leader_status.committed_index - match)

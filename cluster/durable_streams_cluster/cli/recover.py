@@ -8,6 +8,7 @@ from pathlib import Path
 from random import SystemRandom
 
 from durable_streams_client.cli.common import add_output_option
+from durable_streams_client.cli.output import format_table_lines
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_cluster.admin.offline import RecoveryResult, inspect_data_dir, recover
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, reports_config_errors
@@ -67,19 +68,16 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: stop that node and all other nodes of the cluster") from error
     except (StorageError, ValueError) as error:
-        return _report(f"error: {error}", EXIT_FAULT)
-    _print(
-        _format_json(reports, plan, recovered)
-        if as_json
-        else _format_result(recovered)
-        if recovered is not None
-        else ""
-    )
+        _report(f"error: {error}")
+        return EXIT_FAULT
+    if as_json:
+        _print(_format_json(reports, plan, recovered))
+    elif recovered is not None:
+        _print(_format_result(recovered))
     if recovered is not None and recovered.identity_file_error:
         _report(
             "WARNING: recovered, but the file 'identity' will be written at the next start: "
-            f"{recovered.identity_file_error}",
-            EXIT_OK,
+            f"{recovered.identity_file_error}"
         )
     is_rejected = plan.source is None or (options.unsafe and recovered is None)
     return EXIT_FAULT if is_rejected else EXIT_OK
@@ -88,22 +86,21 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
 def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult | None:
     """Perform the recovery if ``--unsafe`` is set and the user confirms. Return None otherwise."""
     if plan.source is None:
-        _report(f"rejected: {plan.rejection}", EXIT_FAULT)
+        _report(f"rejected: {plan.rejection}")
         return None
     if _is_shard(plan.source) and DirectoryFile(Path(plan.source.directory)).load() is None:
         _report(
             f"rejected: {plan.source.directory} has no readable file 'directory', which the recovered shard needs to "
-            "take its place in the deployment. Next step: copy that file from the data directory of any other node",
-            EXIT_FAULT,
+            "take its place in the deployment. Next step: copy that file from the data directory of any other node"
         )
         return None
     cluster = plan.source.cluster
     verb = "replaces" if options.unsafe else "would replace"
-    _report(f"WARNING: this {verb} cluster {cluster} with a new one, created from {plan.source.directory}", EXIT_OK)
+    _report(f"WARNING: this {verb} cluster {cluster} with a new one, created from {plan.source.directory}")
     for text in plan.possible_losses:
-        _report(f"WARNING: {text}", EXIT_OK)
+        _report(f"WARNING: {text}")
     if not options.unsafe:
-        _report("dry run: nothing was changed. To recover, repeat the command with --unsafe", EXIT_OK)
+        _report("dry run: nothing was changed. To recover, repeat the command with --unsafe")
         return None
     if options.yes is None and not sys.stdin.isatty():
         raise ConfigError(f"cannot prompt for confirmation without a terminal. Next step: add --yes {cluster}")
@@ -112,7 +109,7 @@ def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult 
         sys.stderr.flush()
     confirmation = sys.stdin.readline().strip() if options.yes is None else options.yes
     if confirmation != cluster:
-        _report(f"rejected: {confirmation!r} does not match the cluster ID {cluster}. Nothing was changed", EXIT_FAULT)
+        _report(f"rejected: {confirmation!r} does not match the cluster ID {cluster}. Nothing was changed")
         return None
     return recover(plan.source, SystemRandom().randrange)
 
@@ -127,10 +124,9 @@ def _is_shard(report: DataDirInfo) -> bool:
 def _format_table(reports: Sequence[DataDirInfo], plan: RecoveryPlan) -> str:
     rows = [["DIRECTORY", "NODE", "INSTANCE ID", "CLUSTER", "VOTERS", "TERM", "LAST TERM", "LAST", "APPLIED", "STATE"]]
     rows += [_table_row(report, plan) for report in reports]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    notes = [f"{report.directory} is corrupt: {report.corruption}" for report in reports if report.corruption]
-    return "\n".join(map(logs.escape, [*lines, *([""] if notes else []), *notes])) + "\n"
+    lines = format_table_lines([[logs.escape(cell) for cell in row] for row in rows])
+    notes = [logs.escape(f"{each.directory} is corrupt: {each.corruption}") for each in reports if each.corruption]
+    return "\n".join([*lines, *([""] if notes else []), *notes]) + "\n"
 
 
 def _format_result(recovered: RecoveryResult) -> str:
@@ -196,6 +192,5 @@ def _print(text: str) -> None:
     sys.stdout.flush()
 
 
-def _report(text: str, code: int) -> int:
+def _report(text: str) -> None:
     sys.stderr.write(f"durable-streams: {logs.escape(text)}\n")
-    return code

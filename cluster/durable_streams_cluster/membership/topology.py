@@ -1,6 +1,7 @@
 """Publish the cluster's nodes and its leader to clients."""
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Protocol
 
@@ -53,7 +54,8 @@ class TopologyPublisher:
         self._client_address = client_address
         self._driver = driver
         self._peer_client_addresses = peer_client_addresses
-        self._waiters: set[asyncio.Future[None]] = set()
+        self._changed = asyncio.Event()
+        """Set, and replaced with a new event, whenever the topology may have changed."""
         self._is_closed = False
         self._deployment = deployment
         driver.subscribe(self._on_event)
@@ -80,12 +82,14 @@ class TopologyPublisher:
         """Send the topology now and after every change. Raises ShuttingDown after :meth:`close`."""
         last_sent: pb.TopologyResponse | None = None
         while not self._is_closed:
-            topology = self.current()
+            changed, topology = self._changed, self.current()
             if topology != last_sent:
                 await send(topology)
                 last_sent = topology
                 continue  # The topology may have changed during the send.
-            await self._wait_for_change()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_INTERVAL_S):
+                    await changed.wait()
         raise ShuttingDown("this node is shutting down; retry on another node")
 
     def close(self) -> None:
@@ -93,22 +97,13 @@ class TopologyPublisher:
         self._is_closed = True
         self._wake_waiters()
 
-    async def _wait_for_change(self) -> None:
-        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiters.add(waiter)
-        try:
-            await asyncio.wait({waiter}, timeout=POLL_INTERVAL_S)
-        finally:
-            self._waiters.discard(waiter)
-
     def _on_event(self, event: ReplicaEvent) -> None:
         if isinstance(event, TOPOLOGY_EVENTS):
             self._wake_waiters()
 
     def _wake_waiters(self) -> None:
-        for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+        self._changed.set()
+        self._changed = asyncio.Event()
 
 
 def deployment_of(report: pb.TopologyResponse) -> str:

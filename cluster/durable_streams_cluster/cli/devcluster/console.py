@@ -33,9 +33,9 @@ class ClusterConsole:
 
     def print_starting(self, plan: ClusterPlan, note: str = "") -> None:
         """Announce the start of the cluster, before the first log line."""
-        self._print(self._out, f"starting {_describe_size(plan)}, data in {plan.data_dir}/ ...")
+        self._print(f"starting {_describe_size(plan)}, data in {plan.data_dir}/ ...")
         if note:
-            self._print(self._out, note)
+            self._print(note)
 
     def print_ready(self, plan: ClusterPlan, pids: Mapping[str, int], leaders: Sequence[str], console_url: str) -> None:
         """Print the startup banner and the ready line.
@@ -47,101 +47,87 @@ class ClusterConsole:
             console_url: Empty if the web console is off.
         """
         nodes = plan.nodes
-        self._print(self._out, "")
+        self._print("")
         self._print(
-            self._out,
-            (f"{_describe_size(plan)} ready on this machine", _HIGHLIGHT_STYLE),
-            f": {_describe_durability(plan)}",
+            (f"{_describe_size(plan)} ready on this machine", _HIGHLIGHT_STYLE), f": {_describe_durability(plan)}"
         )
-        self._print(self._out, "")
+        self._print("")
         for node in plan.processes:
             role = "  leader" if node.label in leaders else ""
             self._print(
-                self._out,
-                "  ",
-                self._styled_name(node.label),
-                f"  {node.url}  pid {pids[node.label]}",
-                (role, _HIGHLIGHT_STYLE),
+                "  ", self._styled_name(node.label), f"  {node.url}  pid {pids[node.label]}", (role, _HIGHLIGHT_STYLE)
             )
         if console_url:
-            self._print(self._out, f"\nweb console:  {console_url}")
+            self._print(f"\nweb console:  {console_url}")
         first, second, third = (nodes * 3)[:3]
         curl, text = "curl -i", "-H 'Content-Type: text/plain'"
-        self._print(self._out, "\ntry it in another terminal, on any node:")
-        self._print(self._out, f"  {curl} -X PUT  {first.url}/v1/stream/hello {text}")
-        self._print(self._out, f"  {curl} -X POST {second.url}/v1/stream/hello {text} -d 'first'")
-        self._print(self._out, f"  {curl} '{third.url}/v1/stream/hello?offset=-1'")
+        self._print("\ntry it in another terminal, on any node:")
+        self._print(f"  {curl} -X PUT  {first.url}/v1/stream/hello {text}")
+        self._print(f"  {curl} -X POST {second.url}/v1/stream/hello {text} -d 'first'")
+        self._print(f"  {curl} '{third.url}/v1/stream/hello?offset=-1'")
         if len(nodes) > 1:
             leader = "the leader" if plan.shards == 1 else "the leader of shard 0"
             label, victim = (leader, leaders[0]) if leaders[0] in pids else ("a node", plan.processes[0].label)
-            self._print(self._out, f"\nkill {label} to test failover:  kill -9 {pids[victim]}")
-        self._print(
-            self._out, "press Ctrl-C to stop all nodes" if len(nodes) > 1 else "\npress Ctrl-C to stop the node"
-        )
-        self._print(self._out, ready_line(plan, pids))
+            self._print(f"\nkill {label} to test failover:  kill -9 {pids[victim]}")
+        self._print("press Ctrl-C to stop all nodes" if len(nodes) > 1 else "\npress Ctrl-C to stop the node")
+        self._print(ready_line(plan, pids))
 
     def print_new_leader(self, name: str, pid: int) -> None:
         """Report a new leader and the command that kills it."""
-        self._print(
-            self._out, self._styled_name(name), (" is now the leader", _HIGHLIGHT_STYLE), f"; to kill it: kill -9 {pid}"
-        )
+        self._print(self._styled_name(name), (" is now the leader", _HIGHLIGHT_STYLE), f"; to kill it: kill -9 {pid}")
 
     def print_all_running(self) -> None:
         """Report that a restart request found no stopped node."""
-        self._print(self._out, "all nodes are running")
+        self._print("all nodes are running")
 
     def print_stopping(self, names: Sequence[str]) -> None:
         """Report the start of a graceful shutdown."""
         if names:
-            self._print(self._out, (f"stopping {_join_names(names)}; press Ctrl-C again to kill", _HIGHLIGHT_STYLE))
+            self._print((f"stopping {_join_names(names)}; press Ctrl-C again to kill", _HIGHLIGHT_STYLE))
 
     def print_all_exited(self) -> None:
         """Report that every node has exited."""
-        self._print(self._out, ("all nodes have exited", _ERROR_STYLE))
+        self._print(("all nodes have exited", _ERROR_STYLE))
 
     # --- Node events
 
     def print_log(self, name: str, line: str) -> None:
         """Print one line of a node's log."""
-        self._print(self._err, self._styled_name(f"{name} | ", name), line)
+        self._print(self._styled_name(f"{name} | ", name), line, is_log=True)
 
     def print_restarted(self, node: LocalNode, pid: int) -> None:
         """Report that a restarted node is ready."""
-        self._print(
-            self._out, self._styled_name(node.label), (" restarted", _HIGHLIGHT_STYLE), f": {node.url}, pid {pid}"
-        )
+        self._print(self._styled_name(node.label), (" restarted", _HIGHLIGHT_STYLE), f": {node.url}, pid {pid}")
 
     def print_exited(
         self, plan: ClusterPlan, node: LocalNode, code: int, running: Sequence[str], *, can_restart: bool
     ) -> None:
         """Report an unexpected exit, its effect on the quorum of the ``running`` members, and how to restart."""
         self._print(
-            self._out,
             self._styled_name(node.label),
             (f" {describe_exit(code)}", _ERROR_STYLE),
             f"; {_describe_quorum(plan, node.shard, running)}",
         )
         if can_restart:
-            self._print(self._out, f"press Enter to restart {node.label}")
+            self._print(f"press Enter to restart {node.label}")
         else:
-            self._print(self._out, f"to restart it: durable-streams {' '.join(plan.arguments(node))}")
+            self._print(f"to restart it: durable-streams {' '.join(plan.arguments(node))}")
 
     def print_stopped(self, name: str, code: int) -> None:
         """Report a node's exit during shutdown."""
-        self._print(
-            self._out, self._styled_name(name), " stopped" if code == 0 else (f" {describe_exit(code)}", _ERROR_STYLE)
-        )
+        self._print(self._styled_name(name), " stopped" if code == 0 else (f" {describe_exit(code)}", _ERROR_STYLE))
 
     def print_killed(self, name: str) -> None:
         """Report that a node was killed during shutdown."""
-        self._print(self._out, self._styled_name(name), (" did not stop in time and was killed", _ERROR_STYLE))
+        self._print(self._styled_name(name), (" did not stop in time and was killed", _ERROR_STYLE))
 
     # --- Output
 
     def _styled_name(self, text: str, name: str | None = None) -> Segment:
         return text, self._styles.get((name or text).partition("/")[0], "")  # All shards of a node have its color.
 
-    def _print(self, console: Console, *parts: Segment) -> None:
+    def _print(self, *parts: Segment, is_log: bool = False) -> None:
+        console = self._err if is_log else self._out
         try:
             console.print(Text.assemble(*parts), soft_wrap=True)
         except OSError:
