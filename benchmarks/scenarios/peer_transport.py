@@ -17,7 +17,9 @@ import uvloop
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.peers import Lane, PeerIdentity, TcpTransport, TransportHandlers
+from durable_streams_cluster.transport.handshake import PeerIdentity
+from durable_streams_cluster.transport.peers import TcpTransport, TransportHandlers
+from durable_streams_cluster.transport.send_queue import Lane
 from tests.cluster.transport.harness import RejectingRpcHandler
 from tests.support.server_process import free_ports
 
@@ -39,10 +41,11 @@ class Endpoint:
         self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self.received = 0
         self.open_streams = 0
+        self._identity = PeerIdentity("bench", name, 1)
+        self._peer_address = Address("127.0.0.1", peer_port)
         self.peers = TcpTransport(
-            PeerIdentity("bench", name, 1),
+            self._identity,
             Address("127.0.0.1", port),
-            {peer: Address("127.0.0.1", peer_port)},
             TransportHandlers(
                 on_payload=self.on_payload,
                 on_lost=ignore,
@@ -55,6 +58,10 @@ class Endpoint:
             ),
             metrics=Metrics(),
         )
+
+    async def start(self) -> None:
+        await self.peers.start()
+        self.peers.join_cluster(self._identity, {self.peer: self._peer_address})
 
     def on_connected(self, _: NodeId) -> None:
         self.open_streams += 1
@@ -124,7 +131,7 @@ async def run_sender(seconds: float) -> None:
     receiver = subprocess.Popen(command, stdin=subprocess.PIPE)  # noqa: ASYNC220
     endpoint = Endpoint(SENDER, RECEIVER, ports[1], ports[0])
     try:
-        await endpoint.peers.start()
+        await endpoint.start()
         await endpoint.connected.wait()
         await measure_latency(endpoint, "round trip", Lane.RAFT)
         for size, lane in (
@@ -151,7 +158,7 @@ async def run_sender(seconds: float) -> None:
 async def run_receiver(port: int, peer_port: int) -> None:
     endpoint, stdin_closed = Endpoint(RECEIVER, SENDER, port, peer_port), asyncio.Event()
     asyncio.get_running_loop().add_reader(sys.stdin, stdin_closed.set)
-    await endpoint.peers.start()
+    await endpoint.start()
     await stdin_closed.wait()
     await endpoint.peers.stop()
 

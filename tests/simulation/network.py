@@ -16,9 +16,9 @@ from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.raft import Message
 from durable_streams_cluster.replica.messages import Envelope
 from durable_streams_cluster.transport import codec
-from durable_streams_cluster.transport.handshake import RejectionReason
+from durable_streams_cluster.transport.handshake import PeerIdentity, RejectionReason
 from durable_streams_cluster.transport.listener import OnLink
-from durable_streams_cluster.transport.peers import PeerIdentity, TransportHandlers
+from durable_streams_cluster.transport.peers import TransportHandlers
 from durable_streams_cluster.transport.send_queue import Lane, SendQueue
 from durable_streams_cluster.transport.transfers import TransferTracker
 from tests.simulation.loop import VirtualLoop, context_of

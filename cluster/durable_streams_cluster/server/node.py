@@ -267,7 +267,8 @@ class Node:
 
         def create_transport(identity: PeerIdentity, handlers: TransportHandlers) -> TcpTransport:
             listen = self._config.listen.peer
-            return TcpTransport(identity, listen, {}, handlers, metrics=self._metrics, certificates=certificates)
+            address = self._config.listen.peer
+            return TcpTransport(identity, address, handlers, metrics=self._metrics, certificates=certificates)
 
         return PeerEndpoint(
             stored_identity=self._stored_identity,

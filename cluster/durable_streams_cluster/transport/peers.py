@@ -15,8 +15,6 @@ import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-import msgspec
-
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, MAX_PEERS, PeerLimits
 from durable_streams_cluster.config.schema import Address, parse_address
@@ -29,31 +27,8 @@ from durable_streams_cluster.transport.listener import OnLink, OnPayload, PeerLi
 from durable_streams_cluster.transport.send_queue import Lane
 from durable_streams_cluster.transport.transfers import TransferTracker
 
-__all__ = [
-    "Backoff",
-    "Lane",
-    "LaneStatus",
-    "PeerIdentity",
-    "PeerValidator",
-    "TcpTransport",
-    "TransportHandlers",
-]
-
-
 MAX_BROADCAST_BACKLOG_BYTES = 256 * KIB
 """Broadcasts skip a peer whose Raft send queue holds at least this many bytes."""
-
-
-class LaneStatus(msgspec.Struct, frozen=True):
-    """The state of one of the outbound connections to a peer."""
-
-    address: str
-    connected: bool
-    queued_bytes: int
-    dropped: int
-    """Number of payloads passed to ``send`` and dropped, since startup."""
-    last_error: str
-    """The reason why the connection is down. Empty while connected."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,9 +60,8 @@ class TcpTransport:
     """Manager of the TCP connections to all peers. Use it only on the event loop that called ``start``.
 
     Args:
-        identity: This node's identity.
+        identity: This node's identity before :meth:`join_cluster`, which adds the cluster ID and the peers.
         listen: The address of the peer listener.
-        addresses: The addresses of the peers, excluding this node.
         handlers: Callbacks for transport events.
         metrics: Receives the collector of the peer metrics.
         backoff: The clock, jitter source and sleep function for reconnects.
@@ -99,7 +73,6 @@ class TcpTransport:
         self,
         identity: PeerIdentity,
         listen: Address,
-        addresses: Mapping[NodeId, Address],
         handlers: TransportHandlers,
         *,
         metrics: Metrics,
@@ -107,9 +80,8 @@ class TcpTransport:
         limits: PeerLimits | None = None,
         certificates: TlsReloader | None = None,
     ) -> None:
-        assert identity.node not in addresses, "a node cannot be its own peer"
         limits, backoff = limits or PeerLimits(), backoff or Backoff()
-        self._addresses = dict(addresses)
+        self._addresses: dict[NodeId, Address] = {}
         self._handlers = handlers
         self._pending_loss_reports: dict[NodeId, asyncio.Handle] = {}
         self._stopped = False
@@ -140,10 +112,8 @@ class TcpTransport:
             certificates=certificates,
         )
         self._dialers: dict[tuple[NodeId, Lane], Dialer] = {}
-        self._running = False
         self._stopping_dialers: set[asyncio.Task[None]] = set()
         """Tasks that stop the dialers of former peers."""
-        self._update_dialers(self._addresses)
         metrics.register(self._collect_metrics)
 
     @property
@@ -152,12 +122,8 @@ class TcpTransport:
         return self._listener.port
 
     async def start(self) -> None:
-        """Start listening and dialing. Raises ConfigError if the address is unavailable."""
+        """Start listening. Raises ConfigError if the address is unavailable."""
         await self._listener.start()
-        self._running = True
-        if self._dialer_context.identity.cluster_id:
-            for dialer in self._dialers.values():
-                dialer.start()
 
     def accept_links(self, on_link: OnLink) -> None:
         """Hand the links that other shards open on the peer port to ``on_link``."""
@@ -195,14 +161,13 @@ class TcpTransport:
                 task.add_done_callback(self._stopping_dialers.discard)
         previous, self._addresses = self._addresses, addresses
         for node, address in addresses.items():
-            if node in previous and (node, Lane.RAFT) in self._dialers:
+            if node in previous:
                 self._addresses[node] = previous[node]
                 self.update_address(node, address)
                 continue
             for lane in Lane:
                 dialer = self._dialers[node, lane] = Dialer(node, lane, address, self._dialer_context)
-                if self._running and self._dialer_context.identity.cluster_id:
-                    dialer.start()
+                dialer.start()
 
     def add_discovered_peer(self, peer: PeerIdentity) -> None:
         """Dial a validated peer at its advertised address, so that even an unknown peer receives replies."""
@@ -281,15 +246,6 @@ class TcpTransport:
     def is_connected(self, node: NodeId) -> bool:
         """Return whether the Raft connection to ``node`` is open."""
         return (node, Lane.RAFT) in self._dialers and self._dialers[node, Lane.RAFT].is_connected
-
-    def status(self) -> dict[NodeId, dict[Lane, LaneStatus]]:
-        """Return the state of every outbound connection, by peer and lane."""
-        return {node: {lane: self._lane_status(node, lane) for lane in Lane} for node in self._addresses}
-
-    def _lane_status(self, node: NodeId, lane: Lane) -> LaneStatus:
-        dialer = self._dialers[node, lane]
-        address = str(self._addresses[node])
-        return LaneStatus(address, dialer.is_connected, dialer.queued_bytes, dialer.dropped, dialer.last_error)
 
     def _collect_metrics(self) -> Iterator[Metric]:
         def by_lane(read: Callable[[Dialer], int]) -> dict[tuple[str, str], int]:

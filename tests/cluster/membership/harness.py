@@ -25,7 +25,8 @@ from durable_streams_cluster.replica.conf_change import ConfChangeRequest, ConfC
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
-from durable_streams_cluster.transport.peers import PeerIdentity, TcpTransport, TransportHandlers
+from durable_streams_cluster.transport.handshake import PeerIdentity
+from durable_streams_cluster.transport.peers import TcpTransport, TransportHandlers
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 
@@ -126,7 +127,7 @@ class FakeRpcClient:
 
 
 def _create_transport(identity: PeerIdentity, handlers: TransportHandlers) -> TcpTransport:
-    return TcpTransport(identity, Address("127.0.0.1", 0), {}, handlers, metrics=Metrics())
+    return TcpTransport(identity, Address("127.0.0.1", 0), handlers, metrics=Metrics())
 
 
 class MemberFixture:

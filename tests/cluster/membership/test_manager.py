@@ -19,7 +19,7 @@ from durable_streams_cluster.raft import (
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.replica.conf_change import ConfChangeResult, Join
 from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_cluster.transport.peers import PeerIdentity
+from durable_streams_cluster.transport.handshake import PeerIdentity
 from durable_streams_cluster.transport.rpc_codec import TransferLeadership, members_from_wire
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
 from tests.cluster.membership.harness import N1, N2, N3, N9, STORED_IDENTITY, THREE, MemberFixture, running_member

@@ -10,8 +10,7 @@ from durable_streams_cluster.raft import (
     Heartbeat,
     StartupState,
 )
-from durable_streams_cluster.transport.handshake import RejectionReason
-from durable_streams_cluster.transport.peers import PeerIdentity
+from durable_streams_cluster.transport.handshake import PeerIdentity, RejectionReason
 from tests.cluster.membership.harness import N2, N3, STARTUP_STATE, running_member
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)

@@ -18,17 +18,12 @@ from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.telemetry.metrics import Metrics
-from durable_streams_cluster.transport.handshake import HandshakeError, RejectionReason
+from durable_streams_cluster.transport.dialer import Backoff, Dialer
+from durable_streams_cluster.transport.handshake import HandshakeError, PeerIdentity, PeerValidator, RejectionReason
 from durable_streams_cluster.transport.listener import PeerRpcHandler
-from durable_streams_cluster.transport.peers import (
-    Backoff,
-    Lane,
-    PeerIdentity,
-    PeerValidator,
-    TcpTransport,
-    TransportHandlers,
-)
+from durable_streams_cluster.transport.peers import TcpTransport, TransportHandlers
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
+from durable_streams_cluster.transport.send_queue import Lane
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 from tests.support.server_process import ROOT
 
@@ -95,6 +90,7 @@ class Node:
         self.backoff_expires = True
         """If false, every backoff sleep lasts forever."""
         self.metrics = Metrics()
+        self._peers = {NodeId(peer): UNREACHABLE for peer in peers}
         self._changed = asyncio.Event()
         handlers = TransportHandlers(
             on_payload=self._on_payload,
@@ -109,7 +105,6 @@ class Node:
         self.transport = TcpTransport(
             self.identity,
             Address(host, port),
-            {NodeId(peer): UNREACHABLE for peer in peers},
             handlers,
             metrics=self.metrics,
             backoff=Backoff(rng=random.Random(name), sleep=self._sleep),
@@ -120,6 +115,14 @@ class Node:
     @property
     def address(self) -> Address:
         return Address("127.0.0.1", self.transport.port)
+
+    async def start(self) -> None:
+        """Listen, and dial the configured peers at an unreachable address."""
+        await self.transport.start()
+        self.transport.set_members(self._peers)
+
+    def dialers(self, peer: NodeId) -> dict[Lane, Dialer]:
+        return {lane: self.transport._dialers[peer, lane] for lane in Lane}
 
     def send(self, to: "Node", payload: bytes, lane: Lane = Lane.RAFT) -> bool:
         return self.transport.send(to.id, payload, lane)
@@ -133,10 +136,10 @@ class Node:
         self.transport.join_cluster(identity, {other.id: other.address for other in others})
 
     def error(self, other: str, lane: Lane = Lane.RAFT) -> str:
-        return self.transport.status()[NodeId(other)][lane].last_error
+        return self.dialers(NodeId(other))[lane].last_error
 
     def is_connected(self, other: "Node") -> bool:
-        return all(lane.connected for lane in self.transport.status()[other.id].values())
+        return all(lane.is_connected for lane in self.dialers(other.id).values())
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until the condition holds, rechecking it after every transport callback."""
@@ -184,10 +187,10 @@ async def started(*nodes: Node) -> AsyncIterator[None]:
     """Start the nodes and give each one the addresses of its configured peers."""
     try:
         for node in nodes:
-            await node.transport.start()
+            await node.start()
         for node in nodes:
             for other in nodes:
-                if other.id in node.transport.status():
+                if other.id in node.transport.addresses:
                     node.dial(other)
         yield
     finally:

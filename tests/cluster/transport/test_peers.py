@@ -14,8 +14,8 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import KIB, MIB, PeerLimits
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.transport.handshake import HandshakeError, RejectionReason
-from durable_streams_cluster.transport.peers import Lane, PeerIdentity
+from durable_streams_cluster.transport.handshake import HandshakeError, PeerIdentity, RejectionReason
+from durable_streams_cluster.transport.send_queue import Lane
 from tests.cluster.transport.fake_peer import FakePeer, fake_peer
 from tests.cluster.transport.harness import Node, connected, started
 
@@ -59,7 +59,7 @@ async def test_heartbeat_does_not_wait_for_entries() -> None:
     async with fake_peer() as peer, started(one):
         one.transport.update_address(NodeId("n2"), peer.address)
         await one.until(lambda: len(one.connected) == len(Lane))
-        while one.transport.status()[peer.id][Lane.RAFT].queued_bytes < MIB:
+        while one.dialers(peer.id)[Lane.RAFT].queued_bytes < MIB:
             assert one.transport.send(peer.id, bytes(MIB), Lane.RAFT)
         assert one.transport.send(peer.id, b"beat", Lane.HEARTBEAT)
         assert await peer.read_payload(Lane.HEARTBEAT) == b"beat"
@@ -97,7 +97,7 @@ async def test_full_queue_drops_payloads_and_reports_loss_once() -> None:
         assert not any(one.transport.send(peer.id, b"x", Lane.BULK) for _ in range(50))
         assert one.lost == [], "on_lost must not be called from within send"
         await one.until(lambda: one.lost == ["n2"])
-        status = one.transport.status()[peer.id]
+        status = one.dialers(peer.id)
         assert (status[Lane.BULK].dropped, status[Lane.RAFT].dropped) == (51, 0)
         assert status[Lane.BULK].queued_bytes <= SMALL_QUEUES.bulk_queue_bytes + len(payload)
         assert one.transport.send(peer.id, b"beat", Lane.RAFT), "the Raft lane must be unaffected"
@@ -143,7 +143,7 @@ async def test_send_during_disconnect_does_not_raise() -> None:
 
 
 def any_connected(node: Node, other: Node) -> bool:
-    return any(lane.connected for lane in node.transport.status()[other.id].values())
+    return any(lane.is_connected for lane in node.dialers(other.id).values())
 
 
 async def test_backoff_has_jitter_and_one_second_cap() -> None:
@@ -308,7 +308,7 @@ async def test_listen_address_in_use_raises_config_error(capfd: pytest.CaptureFi
 async def test_unresolvable_listen_host_raises_config_error() -> None:
     one = Node("n1", "n2", host="no-such-host.invalid")
     with pytest.raises(ConfigError, match=r"peer: cannot listen on no-such-host\.invalid:0: "):
-        await one.transport.start()
+        await one.start()
     await one.transport.stop()
 
 

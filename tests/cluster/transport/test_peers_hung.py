@@ -6,7 +6,7 @@ import pytest
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
-from durable_streams_cluster.transport.peers import Lane
+from durable_streams_cluster.transport.send_queue import Lane
 from tests.cluster.transport.harness import Node, peer_process, started
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)]
@@ -28,7 +28,7 @@ async def test_detects_paused_peer_and_reconnects() -> None:
             one.transport.update_address(peer, address)
             await one.until(lambda: len(one.connected) == len(Lane))
             child.send_signal(signal.SIGSTOP)
-            await one.until(lambda: not any(lane.connected for lane in one.transport.status()[peer].values()))
+            await one.until(lambda: not any(lane.is_connected for lane in one.dialers(peer).values()))
             assert "n2" in one.lost
             assert not one.transport.send(peer, b"x", Lane.RAFT)
             await one.until(lambda: one.error("n2") == one.error("n2", Lane.BULK) == "handshake timed out after 0.5 s")

@@ -8,8 +8,8 @@ import pytest
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import EntryId, StartupState
 from durable_streams_cluster.transport.connection import HELLO, PAYLOAD, REJECTED, encode_frame
-from durable_streams_cluster.transport.handshake import HandshakeError, RejectionReason
-from durable_streams_cluster.transport.peers import Lane, PeerIdentity
+from durable_streams_cluster.transport.handshake import HandshakeError, PeerIdentity, RejectionReason
+from durable_streams_cluster.transport.send_queue import Lane
 from tests.cluster.transport.fake_peer import dial, hello_frame, read_frame
 from tests.cluster.transport.harness import Node, connected, started
 
@@ -78,7 +78,7 @@ async def test_dialer_rejects_changed_instance_id() -> None:
         await two.transport.stop()
         async with started(Node("n2", "n1", instance_id=2, port=port)):
             await one.until(lambda: one.error("n2").startswith("instance_id: n2 had instance ID 1, but now has 2"))
-            assert not any(lane.connected for lane in one.transport.status()[two.id].values())
+            assert not any(lane.is_connected for lane in one.dialers(two.id).values())
 
 
 async def test_new_connection_replaces_old_one() -> None:

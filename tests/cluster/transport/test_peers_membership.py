@@ -22,9 +22,9 @@ from durable_streams_cluster.transport.connection import (
     encode_frame,
 )
 from durable_streams_cluster.transport.handshake import HandshakeError, PeerIdentity, RejectionReason
-from durable_streams_cluster.transport.peers import Lane
 from durable_streams_cluster.transport.rpc_client import PeerRpcClient
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest, bootstrap_info_to_wire
+from durable_streams_cluster.transport.send_queue import Lane
 from durable_streams_proto.v1.peer_pb2 import BootstrapStatus, MemberChangeResponse, NodeStatusResponse
 from tests.cluster.transport.fake_peer import dial, hello_frame, read_frame
 from tests.cluster.transport.harness import UNREACHABLE, Node, connected, started
@@ -62,7 +62,7 @@ async def test_dials_members_and_drops_former_members() -> None:
         one.transport.set_members({three.id: three.address})
         three.transport.set_members({one.id: one.address})
         await one.until(lambda: one.is_connected(three))
-        assert list(one.transport.status()) == ["n3"]
+        assert list(one.transport.addresses) == ["n3"]
         assert not one.send(two, b"dropped")
         assert one.send(three, b"hello")
         await three.until(lambda: three.received[one.id] == [b"hello"])
@@ -155,12 +155,12 @@ async def test_dials_unknown_peer_that_advertises_address() -> None:
     async with started(one, added, silent):
         added.join_cluster(one)
         silent.dial(one)
-        await one.until(lambda: added.id in one.transport.status() and one.is_connected(added))
+        await one.until(lambda: added.id in one.transport.addresses and one.is_connected(added))
         assert one.send(added, b"welcome")
         await added.until(lambda: added.received[one.id] == [b"welcome"])
         assert one.moved == [("n4", str(added.address))], "expected one report for both lanes"
         await silent.until(lambda: silent.is_connected(one))
-        assert silent.id not in one.transport.status()
+        assert silent.id not in one.transport.addresses
 
 
 async def test_redials_peer_that_advertises_new_address() -> None:
@@ -199,9 +199,9 @@ async def test_keeps_connected_peer_missing_from_membership() -> None:
     async with started(joined, leader):
         joined.join_cluster()
         leader.join_cluster(joined)
-        await joined.until(lambda: "n2" in joined.transport.status() and joined.is_connected(leader))
+        await joined.until(lambda: "n2" in joined.transport.addresses and joined.is_connected(leader))
         joined.transport.set_members({NodeId("n3"): UNREACHABLE})
-        assert list(joined.transport.status()) == ["n3", "n2"]
+        assert list(joined.transport.addresses) == ["n3", "n2"]
         assert joined.send(leader, b"reply")
         await leader.until(lambda: leader.received[joined.id] == [b"reply"])
 
@@ -215,7 +215,7 @@ async def test_dials_at_most_max_peers() -> None:
             reader, writer = await dial(one.address, hello_frame(identity, one.id))
             assert (await read_frame(reader))[0] == HELLO
             writer.close()
-        assert len(one.transport.status()) == MAX_PEERS
+        assert len(one.transport.addresses) == MAX_PEERS
 
 
 async def test_membership_churn_leaks_no_tasks_or_threads() -> None:
@@ -228,7 +228,7 @@ async def test_membership_churn_leaks_no_tasks_or_threads() -> None:
             await asyncio.sleep(0)
             one.transport.set_members({two.id: two.address})
             await asyncio.sleep(0)
-        assert list(one.transport.status()) == ["n2"]
+        assert list(one.transport.addresses) == ["n2"]
         async with asyncio.timeout(20):
             while len(asyncio.all_tasks()) > tasks:  # noqa: ASYNC110  # There is no event to wait for.
                 await asyncio.sleep(0.01)

@@ -9,7 +9,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.transport import connection
 from durable_streams_cluster.transport.handshake import PeerIdentity
-from durable_streams_cluster.transport.peers import Lane
+from durable_streams_cluster.transport.send_queue import Lane
 from tests.cluster.transport.harness import Node, started
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)

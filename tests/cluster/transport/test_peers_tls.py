@@ -9,8 +9,8 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import PeerLimits
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
-from durable_streams_cluster.transport.peers import Lane
 from durable_streams_cluster.transport.rpc_client import PeerRpcClient
+from durable_streams_cluster.transport.send_queue import Lane
 from tests.cluster.transport.harness import Node, connected, started
 from tests.support.certificates import CertificateAuthority
 
