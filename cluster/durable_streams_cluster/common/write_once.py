@@ -1,10 +1,8 @@
 """A write-once holder for a dependency that is created after its consumers."""
 
-from collections.abc import Callable
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
-U = TypeVar("U")
 
 
 class WriteOnce(Generic[T]):
@@ -19,26 +17,9 @@ class WriteOnce(Generic[T]):
 
     def __init__(self) -> None:
         self.value: T | None = None
-        self._dependents: list[Callable[[T], None]] = []
 
     def set(self, value: T) -> None:
-        """Set the value, and that of every holder derived with :meth:`map`."""
+        """Set the value. Raises RuntimeError if it is already set."""
         if self.value is not None:
             raise RuntimeError("write-once value is already set")
         self.value = value
-        for notify in self._dependents:
-            notify(value)
-
-    def map(self, select: Callable[[T], U | None]) -> "WriteOnce[U]":
-        """Return a holder for ``select(value)``. It is set when this one is, unless ``select`` returns None."""
-        derived = WriteOnce[U]()
-
-        def propagate(value: T) -> None:
-            if (selected := select(value)) is not None:
-                derived.set(selected)
-
-        if self.value is None:
-            self._dependents.append(propagate)
-        else:
-            propagate(self.value)
-        return derived

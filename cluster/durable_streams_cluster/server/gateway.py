@@ -28,6 +28,7 @@ from durable_streams_cluster.gateway.control import ControlClient
 from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
 from durable_streams_cluster.gateway.shards import ShardConnections
 from durable_streams_cluster.gateway.topology import GatewayTopology, TopologyWatcher
+from durable_streams_cluster.grpc_api.extensions import RpcHandlers
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.server import SHUTDOWN_GRACE_S, GrpcServer
 from durable_streams_cluster.http_api import paths
@@ -235,6 +236,7 @@ class Gateway:
         )
         self._readiness = Readiness({"cluster": self._shards.check})
         self._grpc_backend = WriteOnce[StreamsBackend]()
+        self._feature_handlers = WriteOnce[RpcHandlers]()
         self._grpc_handlers = StreamsHandlers(
             backend=self._grpc_backend,
             budget=app.budget,
@@ -252,7 +254,7 @@ class Gateway:
                 admin=None,
                 gateway_admin=admin,
                 feature_services=GRPC_SERVICES,
-                feature_handlers=self._grpc_backend.map(lambda _: features.rpc_handlers),
+                feature_handlers=self._feature_handlers,
                 is_ready=self._readiness.is_ready,
                 limits=GrpcLimits.from_limits(limits),
                 metrics=metrics,
@@ -309,6 +311,7 @@ class Gateway:
         if self._grpc_backend.value is None:
             topology = GatewayTopology(self._topology)
             self._grpc_backend.set(StreamsBackend(streams=self.streams, topology=topology, links=None))
+            self._feature_handlers.set(self._features.rpc_handlers)
 
     async def stop(self) -> None:
         """Report not ready, end live reads with a control event, finish requests in flight, and close everything."""

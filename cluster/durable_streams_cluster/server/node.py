@@ -267,8 +267,7 @@ class Node:
 
         def create_transport(identity: PeerIdentity, handlers: TransportHandlers) -> TcpTransport:
             listen = self._config.listen.peer
-            address = self._config.listen.peer
-            return TcpTransport(identity, address, handlers, metrics=self._metrics, certificates=certificates)
+            return TcpTransport(identity, listen, handlers, metrics=self._metrics, certificates=certificates)
 
         return PeerEndpoint(
             stored_identity=self._stored_identity,

@@ -24,7 +24,7 @@ from durable_streams_cluster.storage.stream_store import StreamStore
 
 log = logging.getLogger(__name__)
 
-StoreT = TypeVar("StoreT", covariant=True)
+StoreT_co = TypeVar("StoreT_co", covariant=True)
 
 
 class CorruptStore(NamedTuple):
@@ -34,7 +34,7 @@ class CorruptStore(NamedTuple):
     reason: str
 
 
-class NodeStorage(NamedTuple, Generic[StoreT]):
+class NodeStorage(NamedTuple, Generic[StoreT_co]):
     """The store and the identity that a node is built on. This process holds the lock of an open data directory."""
 
     config: Config
@@ -42,7 +42,7 @@ class NodeStorage(NamedTuple, Generic[StoreT]):
     stored_identity: StoredIdentity
     file: IdentityFile | None
     """Persists the identity. None on an in-memory node, which cannot have peers."""
-    kv: StoreT
+    kv: StoreT_co
 
 
 def open_directory(config: Config) -> NodeStorage[Kv]:

@@ -86,7 +86,7 @@ async def test_broadcast_reaches_connected_peers() -> None:
     one, two = Node("one", "two"), Node("two", "one")
     async with AsyncExitStack() as stack:
         for node in (one, two):
-            await node.transport.start()
+            await node.start()
             stack.push_async_callback(node.transport.stop)
         one.transport.broadcast(b"dropped")
         one.dial(two)
