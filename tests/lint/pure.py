@@ -44,7 +44,7 @@ PURE_MODULES = frozenset(
 PURE_DEFINITIONS = {
     f"{CLUSTER}.features.subscriptions.signing": "StoredKey Key",
     f"{CLUSTER}.http_api.pages": "response listing",
-    f"{CLUSTER}.transport.connection": "encode_frame encode_payload_frames encode_hello decode_hello FrameDecoder",
+    f"{CLUSTER}.transport.connection": "encode_frame encode_payload_frames FrameDecoder",
     f"{CLIENT}.cli.admin": "build_bundle",
     f"{CLIENT}.cli.bench": "format_table format_json",
     f"{CLIENT}.cli.import_export": "default_format encode_page RecordDecoder",

@@ -8,6 +8,8 @@ dials without an ID, and such a link allows only registering its shard and fetch
 import asyncio
 from collections.abc import Callable
 
+import msgspec
+
 from durable_streams_cluster.common.limits import PeerLimits
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.routing.channel import MAX_FRAME_BYTES, Channel, Receiver
@@ -17,20 +19,26 @@ from durable_streams_cluster.transport.connection import (
     REJECTED,
     Connection,
     OutboundConnection,
-    decode_hello,
     encode_frame,
-    encode_hello,
 )
 from durable_streams_cluster.transport.handshake import (
     NOT_REGISTERED,
     HandshakeError,
     RejectionReason,
+    decode_hello,
+    encode_hello,
     is_valid_cluster_id,
 )
 
-DEPLOYMENT, SHARD = "ds-deployment", "ds-shard"
 CLOSE_TIMEOUT_S = 1.0
 """Time after which a closed connection drops the frames that its peer has not read."""
+
+
+class LinkHello(msgspec.Struct, frozen=True):
+    """The body of a ``LINK_HELLO`` frame."""
+
+    shard: int
+    deployment_id: str
 
 
 class PeerChannel:
@@ -134,17 +142,17 @@ class _LinkConnection(OutboundConnection):
 
 
 def _build_hello(shard: int, deployment_id: str) -> bytes:
-    return encode_frame(LINK_HELLO, encode_hello([(DEPLOYMENT, deployment_id), (SHARD, str(shard))]))
+    return encode_frame(LINK_HELLO, encode_hello(LinkHello(shard, deployment_id)))
 
 
 def _check_hello(hello: bytes, shard: int, deployment_id: str) -> str:
     """Return the other end's deployment ID, which may be empty. Raises HandshakeError if it or the shard differs."""
-    fields = dict(decode_hello(hello))
-    remote_id = fields.get(DEPLOYMENT, "")
+    remote = decode_hello(hello, LinkHello)
+    remote_id = remote.deployment_id
     if remote_id and not is_valid_cluster_id(remote_id):
         raise HandshakeError(RejectionReason.MALFORMED, "link handshake has an invalid deployment ID")
     if remote_id and deployment_id and remote_id != deployment_id:
         raise HandshakeError(RejectionReason.CLUSTER, f"this node belongs to deployment {deployment_id}")
-    if fields.get(SHARD) != str(shard):
+    if remote.shard != shard:
         raise HandshakeError(RejectionReason.TARGET, f"this node serves shard {shard}")
     return remote_id

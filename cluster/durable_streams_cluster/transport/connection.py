@@ -10,7 +10,7 @@ four messages (``docs/benchmarks.md``, "Peer transport").
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, cast
 
 from durable_streams_cluster.common.limits import KIB, PeerLimits
@@ -57,17 +57,6 @@ def encode_payload_frames(bodies: Sequence[bytes]) -> list[bytes]:
     for body in bodies:
         buffers += [(len(body) + 1).to_bytes(_LENGTH_BYTES, "big") + _PAYLOAD_KIND, body]
     return buffers
-
-
-def encode_hello(fields: Iterable[tuple[str, str]]) -> bytes:
-    """Encode handshake fields as the body of a ``HELLO`` frame."""
-    return "\n".join(f"{key} {value}" for key, value in fields).encode()
-
-
-def decode_hello(body: bytes) -> list[tuple[str, str]]:
-    """Decode the body of a ``HELLO`` frame. Lines without a value are ignored."""
-    lines = (line.partition(" ") for line in body.decode("ascii", "replace").split("\n"))
-    return [(key, value) for key, space, value in lines if space]
 
 
 class FrameDecoder:

@@ -24,20 +24,18 @@ from durable_streams_cluster.transport.connection import (
     PROGRESS,
     REJECTED_PREFIX,
     OutboundConnection,
-    decode_hello,
     dial,
     encode_frame,
-    encode_hello,
     encode_payload_frames,
 )
 from durable_streams_cluster.transport.handshake import (
-    LANE,
     NOT_JOINED,
     HandshakeError,
+    Hello,
     PeerIdentity,
     PeerValidator,
     RejectionReason,
-    build_hello,
+    encode_hello,
     parse_rejection,
     validate_outbound_handshake,
 )
@@ -213,12 +211,11 @@ class Dialer:
             return f"unreachable: {_describe_dial_error(error)}"
         self._was_unreachable = False
         try:
-            hello = (*build_hello(context.identity, self.peer), (LANE, self.lane.value))
+            hello = Hello(context.identity, self.peer, self.lane)
             if not await connection.exchange(encode_frame(HELLO, encode_hello(hello)), timeout_s):
                 return f"handshake timed out after {timeout_s:g} s"
             if connection.response.done():
-                peer_hello = decode_hello(connection.response.result())
-                validate_outbound_handshake(context.identity, self.peer, context.accept, peer_hello)
+                validate_outbound_handshake(context.identity, self.peer, context.accept, connection.response.result())
                 self._mark_connected(connection)
             close_reason = await connection.closed
             self._is_expected_error = connection.closed_by_peer or close_reason.endswith(NOT_JOINED)

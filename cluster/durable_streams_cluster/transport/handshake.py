@@ -7,21 +7,21 @@ directory.
 """
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from enum import Enum
+from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
-from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import parse_address
-from durable_streams_cluster.raft import EntryId, StartupState
+from durable_streams_cluster.raft import StartupState
 from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL
+from durable_streams_cluster.transport.send_queue import Lane
 
-HandshakeFields = tuple[tuple[str, str], ...]
+HelloT = TypeVar("HelloT", bound=msgspec.Struct)
 
-CLUSTER, NODE, INSTANCE_ID, TARGET, ADDRESS = "ds-cluster", "ds-node", "ds-instance-id", "ds-target", "ds-address"
-STARTUP_STATE, CLIENT_ADDRESS, LANE, FEATURE_LEVEL_KEY = "ds-life", "ds-clients", "ds-lane", "ds-level"
-MACHINE = "ds-machine"
 NOT_JOINED = "this node has not joined a cluster yet"
 """Rejection text of a node that is still bootstrapping or joining. It is expected while a cluster starts."""
 NOT_REGISTERED = "this node's shard has not registered yet"
@@ -30,7 +30,6 @@ NOT_REGISTERED = "this node's shard has not registered yet"
 _CLUSTER_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _NODE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _MACHINE = re.compile(r"[A-Za-z0-9._-]{0,253}")
-_NUMBER = re.compile(r"0|[1-9][0-9]{0,19}")
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
@@ -50,6 +49,16 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """The highest feature level that the node's build supports."""
     machine: str = ""
     """The node's ``--machine`` setting. Empty if not advertised."""
+
+
+class Hello(msgspec.Struct, frozen=True):
+    """The body of a ``HELLO`` frame. The receiver ignores unknown fields, so a new field needs only a default."""
+
+    identity: PeerIdentity
+    target: NodeId | None = None
+    """The node that the dialer expects to reach. None in the listener's response."""
+    lane: Lane | None = None
+    """The lane that the dialer opens. None in the listener's response."""
 
 
 class RejectionReason(Enum):
@@ -84,57 +93,51 @@ def parse_rejection(details: str) -> tuple[RejectionReason | None, str]:
     return next((reason for reason in RejectionReason if reason.value == prefix), None), text
 
 
-def build_hello(identity: PeerIdentity, target: NodeId | None = None) -> HandshakeFields:
-    """Return the handshake fields for ``identity``. A dialer also names the ``target`` that it expects."""
-    hello: HandshakeFields = (
-        (CLUSTER, identity.cluster_id),
-        (NODE, identity.node),
-        (INSTANCE_ID, str(identity.instance_id)),
-    )
-    hello = (*hello, (FEATURE_LEVEL_KEY, str(identity.max_feature_level)))
-    if identity.address:
-        hello = (*hello, (ADDRESS, identity.address))
-    if identity.client_address:
-        hello = (*hello, (CLIENT_ADDRESS, identity.client_address))
-    if identity.machine:
-        hello = (*hello, (MACHINE, identity.machine))
-    if (state := identity.startup_state) is not None:
-        hello = (*hello, (STARTUP_STATE, f"{state.run_id} {state.term} {state.last.term} {state.last.index}"))
-    return hello if target is None else (*hello, (TARGET, target))
+def encode_hello(hello: msgspec.Struct) -> bytes:
+    """Encode the body of a handshake frame."""
+    return msgspec.msgpack.encode(hello)
 
 
-def validate_inbound_handshake(
-    local: PeerIdentity, accept: PeerValidator, hello: Iterable[tuple[str, str]]
-) -> PeerIdentity:
-    """Validate a dialer's handshake and return its identity.
+def decode_hello(body: bytes, hello_type: type[HelloT]) -> HelloT:
+    """Decode the body of a handshake frame. Raises HandshakeError."""
+    try:
+        return msgspec.msgpack.decode(body, type=hello_type)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise HandshakeError(RejectionReason.MALFORMED, "handshake cannot be decoded") from error
+
+
+def validate_inbound_handshake(local: PeerIdentity, accept: PeerValidator, body: bytes) -> tuple[PeerIdentity, Lane]:
+    """Validate a dialer's handshake and return its identity and its lane.
 
     The dialer may be a member that is not in this node's membership yet.
 
     Raises:
         HandshakeError: The dialer must not be accepted.
     """
-    fields = dict(hello)
-    peer = _parse_identity(fields)
+    hello = decode_hello(body, Hello)
+    peer = _validate_identity(hello.identity)
     if not local.cluster_id:
         raise HandshakeError(RejectionReason.CLUSTER, NOT_JOINED)
     if peer.cluster_id != local.cluster_id:
         raise HandshakeError(RejectionReason.CLUSTER, f"this node belongs to cluster {local.cluster_id}")
-    if fields.get(TARGET) != local.node:
+    if hello.target != local.node:
         raise HandshakeError(RejectionReason.TARGET, f"this node is {local.node}")
     if peer.node == local.node:
         raise HandshakeError(RejectionReason.SELF_CONNECTION, f"both nodes are named {local.node}")
-    return _check_accepted(peer, accept)
+    if hello.lane is None:
+        raise HandshakeError(RejectionReason.MALFORMED, "handshake has no valid lane")
+    return _check_accepted(peer, accept), hello.lane
 
 
 def validate_outbound_handshake(
-    local: PeerIdentity, target: NodeId, accept: PeerValidator, hello: Iterable[tuple[str, str]]
+    local: PeerIdentity, target: NodeId, accept: PeerValidator, body: bytes
 ) -> PeerIdentity:
     """Validate a listener's handshake response and return its identity.
 
     Raises:
         HandshakeError: The listener is not ``target``, or must not be accepted.
     """
-    peer = _parse_identity(dict(hello))
+    peer = _validate_identity(decode_hello(body, Hello).identity)
     if peer.cluster_id != local.cluster_id:
         raise HandshakeError(RejectionReason.CLUSTER, f"the peer belongs to cluster {peer.cluster_id}")
     if peer.node != target:
@@ -142,29 +145,15 @@ def validate_outbound_handshake(
     return _check_accepted(peer, accept)
 
 
-def _parse_identity(fields: dict[str, str]) -> PeerIdentity:
-    cluster_id, node, instance_id, level = (
-        fields.get(key, "") for key in (CLUSTER, NODE, INSTANCE_ID, FEATURE_LEVEL_KEY)
-    )
-    machine = fields.get(MACHINE, "")
-    if not (
-        is_valid_cluster_id(cluster_id)
-        and _MACHINE.fullmatch(machine)
-        and is_valid_node_name(node)
-        and all(map(_NUMBER.fullmatch, (instance_id, level)))
-    ):
+def _validate_identity(peer: PeerIdentity) -> PeerIdentity:
+    """Check the values of a decoded identity, and return it with its addresses in canonical form."""
+    has_valid_names = is_valid_cluster_id(peer.cluster_id) and is_valid_node_name(peer.node)
+    if not has_valid_names or not _MACHINE.fullmatch(peer.machine) or min(peer.instance_id, peer.max_feature_level) < 0:
         raise HandshakeError(RejectionReason.MALFORMED, "handshake has no valid identity")
-    address, client_address = (_parse_address(fields.get(key, "")) for key in (ADDRESS, CLIENT_ADDRESS))
-    return PeerIdentity(
-        cluster_id,
-        NodeId(node),
-        int(instance_id),
-        address,
-        _parse_startup_state(fields),
-        client_address,
-        int(level),
-        machine,
-    )
+    state = peer.startup_state
+    if state is not None and min(state.run_id, state.term, state.last.term, state.last.index) < 0:
+        raise HandshakeError(RejectionReason.MALFORMED, "handshake has an invalid startup state")
+    return replace(peer, address=_parse_address(peer.address), client_address=_parse_address(peer.client_address))
 
 
 def _parse_address(text: str) -> str:
@@ -172,16 +161,6 @@ def _parse_address(text: str) -> str:
         return str(parse_address(text)) if text else ""
     except ValueError as error:
         raise HandshakeError(RejectionReason.MALFORMED, "handshake has an invalid address") from error
-
-
-def _parse_startup_state(fields: dict[str, str]) -> StartupState | None:
-    if STARTUP_STATE not in fields:
-        return None
-    numbers = fields[STARTUP_STATE].split(" ")
-    if len(numbers) != 4 or not all(_NUMBER.fullmatch(number) for number in numbers):
-        raise HandshakeError(RejectionReason.MALFORMED, "handshake has an invalid startup state")
-    run_id, term, last_term, last_index = map(int, numbers)
-    return StartupState(run_id, Term(term), EntryId(Term(last_term), Index(last_index)))
 
 
 def is_valid_cluster_id(name: str) -> bool:

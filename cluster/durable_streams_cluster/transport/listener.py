@@ -26,19 +26,16 @@ from durable_streams_cluster.transport.connection import (
     PROGRESS,
     RPC_RESPONSE,
     Connection,
-    decode_hello,
     encode_frame,
-    encode_hello,
 )
 from durable_streams_cluster.transport.handshake import (
-    LANE,
     NOT_JOINED,
     NOT_REGISTERED,
     HandshakeError,
+    Hello,
     PeerIdentity,
     PeerValidator,
-    RejectionReason,
-    build_hello,
+    encode_hello,
     validate_inbound_handshake,
 )
 from durable_streams_cluster.transport.rpc_codec import (
@@ -223,11 +220,10 @@ class PeerListener:
         if self._established.get(connection.key, (None, None))[1] is connection:
             del self._established[connection.key]
 
-    def handle_handshake(self, connection: "_InboundConnection", hello: list[tuple[str, str]]) -> bool:
+    def handle_handshake(self, connection: "_InboundConnection", hello: bytes) -> bool:
         """Validate a handshake and return whether it succeeded. On failure, reject the connection."""
         try:
-            sender = validate_inbound_handshake(self.identity, self._accept, hello)
-            lane = _parse_lane(hello)
+            sender, lane = validate_inbound_handshake(self.identity, self._accept, hello)
         except HandshakeError as rejection:
             self._record_rejection(connection.host, rejection)
             connection.reject(str(rejection))
@@ -381,10 +377,10 @@ class _InboundConnection(Connection):
             self._on_link_payload = self._listener.handle_link(self, body)
         elif kind == HELLO:
             self._cancel_first_frame_timer()
-            if self._listener.handle_handshake(self, decode_hello(body)):
+            if self._listener.handle_handshake(self, body):
                 self._listener.on_first_frame(self)
                 self.decoder.max_bytes = max(self.limits.raft_payload_bytes, self.limits.bulk_payload_bytes)
-                self.write([encode_frame(HELLO, encode_hello(build_hello(self._listener.identity)))])
+                self.write([encode_frame(HELLO, encode_hello(Hello(self._listener.identity)))])
         elif kind in RPC_REQUEST_KINDS:
             self._cancel_first_frame_timer()
             self._listener.on_first_frame(self)
@@ -407,10 +403,3 @@ class _InboundConnection(Connection):
     def _cancel_first_frame_timer(self) -> None:
         if self._first_frame_timer is not None:
             self._first_frame_timer.cancel()
-
-
-def _parse_lane(hello: list[tuple[str, str]]) -> Lane:
-    try:
-        return Lane(dict(hello).get(LANE, ""))
-    except ValueError as error:
-        raise HandshakeError(RejectionReason.MALFORMED, "handshake has no valid lane") from error

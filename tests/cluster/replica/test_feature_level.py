@@ -4,7 +4,8 @@ import pytest
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.replica.feature_level import ROLLBACK_WINDOW_MS, FeatureLevels
-from durable_streams_cluster.transport.handshake import PeerIdentity, build_hello, validate_inbound_handshake
+from durable_streams_cluster.transport.handshake import Hello, PeerIdentity, encode_hello, validate_inbound_handshake
+from durable_streams_cluster.transport.send_queue import Lane
 
 N2, N3 = NodeId("n2"), NodeId("n3")
 DAY = 86_400_000
@@ -59,5 +60,6 @@ def test_new_leader_never_lowers_level() -> None:
 
 @pytest.mark.parametrize("level", [OLD, NEW])
 def test_handshake_carries_feature_level(level: int) -> None:
-    hello = build_hello(PeerIdentity("c-1", N2, 2, max_feature_level=level), N3)
-    assert validate_inbound_handshake(PeerIdentity("c-1", N3, 3), lambda _: None, hello).max_feature_level == level
+    hello = encode_hello(Hello(PeerIdentity("c-1", N2, 2, max_feature_level=level), N3, Lane.RAFT))
+    peer, _ = validate_inbound_handshake(PeerIdentity("c-1", N3, 3), lambda _: None, hello)
+    assert peer.max_feature_level == level

@@ -1,13 +1,13 @@
 """A scripted peer that sends a configurable handshake and reads payloads only when the test does."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address
-from durable_streams_cluster.transport.connection import HELLO, PAYLOAD, PONG, decode_hello, encode_frame, encode_hello
-from durable_streams_cluster.transport.handshake import LANE, PeerIdentity, build_hello
+from durable_streams_cluster.transport.connection import HELLO, PAYLOAD, PONG, encode_frame
+from durable_streams_cluster.transport.handshake import Hello, PeerIdentity, decode_hello, encode_hello
 from durable_streams_cluster.transport.send_queue import Lane
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -28,7 +28,7 @@ async def dial(address: Address, *frames: bytes) -> Stream:
 
 def hello_frame(identity: PeerIdentity, target: str, lane: Lane = Lane.RAFT) -> bytes:
     """Return the handshake frame of a dialer."""
-    return encode_frame(HELLO, encode_hello((*build_hello(identity, NodeId(target)), (LANE, lane.value))))
+    return encode_frame(HELLO, encode_hello(Hello(identity, NodeId(target), lane)))
 
 
 class FakePeer:
@@ -36,8 +36,8 @@ class FakePeer:
 
     id = NodeId("n2")
 
-    def __init__(self, hello: Iterable[tuple[str, str]] | None = None) -> None:
-        self.hello = build_hello(PeerIdentity("c1", self.id, 1)) if hello is None else hello
+    def __init__(self, hello: bytes | None = None) -> None:
+        self.hello = encode_hello(Hello(PeerIdentity("c1", self.id, 1))) if hello is None else hello
         self.address = Address("127.0.0.1", 0)
         self._streams: dict[Lane, asyncio.Future[Stream]] = {}
 
@@ -61,8 +61,9 @@ class FakePeer:
         """Answer the handshake of an inbound connection, then keep the connection alive."""
         try:
             _, body = await read_frame(reader)
-            lane = Lane(dict(decode_hello(body))[LANE])
-            writer.write(encode_frame(HELLO, encode_hello(self.hello)))
+            lane = decode_hello(body, Hello).lane
+            assert lane is not None
+            writer.write(encode_frame(HELLO, self.hello))
             if not self._stream(lane).done():
                 self._stream(lane).set_result((reader, writer))
             while not writer.is_closing():

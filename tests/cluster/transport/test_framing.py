@@ -9,9 +9,7 @@ from durable_streams_cluster.transport.connection import (
     PAYLOAD,
     PING,
     FrameDecoder,
-    decode_hello,
     encode_frame,
-    encode_hello,
     encode_payload_frames,
 )
 
@@ -40,9 +38,3 @@ def test_rejects_invalid_frame_length(data: bytes) -> None:
     assert decoder.feed(encode_frame(HELLO, bytes(900))) != []
     with pytest.raises(ValueError, match=r"^invalid frame length \d+$"):
         decoder.feed(data)
-
-
-def test_hello_round_trips() -> None:
-    pairs = [("ds-node", "n1"), ("ds-life", "1 2 3 4")]
-    assert decode_hello(encode_hello(pairs)) == pairs
-    assert decode_hello(b"\xff\xfe\n\nno-value\na b") == [("a", "b")]

@@ -60,7 +60,7 @@ async def test_counts_every_rejection_but_limits_log_rate(caplog: pytest.LogCapt
     )
     for windows in (1, 2):
         for host in hosts:
-            assert not listener.handle_handshake(Mock(host=host), [])
+            assert not listener.handle_handshake(Mock(host=host), b"")
         assert listener.rejected.total() == windows * len(hosts)
         assert caplog.messages.count("rejected peer handshake") == windows * MAX_LOGGED_REJECTIONS
         await asyncio.sleep(LOG_WINDOW_S + 1)

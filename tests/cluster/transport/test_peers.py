@@ -216,9 +216,9 @@ async def test_retries_when_listener_speaks_another_protocol() -> None:
 
 async def test_rejects_handshake_without_identity() -> None:
     one = Node("n1", "n2", limits=SHORT_HANDSHAKE)
-    async with fake_peer(FakePeer(hello=())) as peer, started(one):
+    async with fake_peer(FakePeer(hello=b"")) as peer, started(one):
         one.transport.update_address(NodeId("n2"), peer.address)
-        expected = "malformed: handshake has no valid identity"
+        expected = "malformed: handshake cannot be decoded"
         await one.until(lambda: one.error("n2") == one.error("n2", Lane.BULK) == expected)
         assert one.connected == []
 
