@@ -176,7 +176,7 @@ class EmbeddedNode:
             security = Security(self._config.auth_file, None, clock=SystemClock(), supervisor=Supervisor(metrics))
             storage = await self._open()
             self.failed = asyncio.Event()
-            run = self._run = _Run(storage, security, metrics, self._mount, self.failed)
+            run = self._run = _Run(storage, security=security, metrics=metrics, mount=self._mount, failed=self.failed)
             try:
                 await run.start(grpc=self._has_grpc_listener)
             except BaseException:
@@ -240,7 +240,13 @@ class _Run:
     """One run of an embedded node, from start to stop."""
 
     def __init__(
-        self, storage: NodeStorage[Kv], security: Security, metrics: Metrics, mount: MountedApp, failed: asyncio.Event
+        self,
+        storage: NodeStorage[Kv],
+        *,
+        security: Security,
+        metrics: Metrics,
+        mount: MountedApp,
+        failed: asyncio.Event,
     ) -> None:
         config = self._config = storage.config
         self._storage = storage

@@ -89,7 +89,7 @@ async def run_node(config: Config, stopping: asyncio.Event, on_ready: Callable[[
 async def open_node(config: Config, security: Security, metrics: Metrics) -> "Node":
     """Open the store and build a node on it. If the store is corrupt, build a node that rejoins its cluster."""
     if config.in_memory:
-        return Node(open_store.open_in_memory(config), security, metrics)
+        return Node(open_store.open_in_memory(config), security=security, metrics=metrics)
     storage: NodeStorage[Kv | CorruptStore]
     try:
         storage = await asyncio.to_thread(open_store.open_directory, config)
@@ -102,7 +102,7 @@ async def open_node(config: Config, security: Security, metrics: Metrics) -> "No
         identity = StoredIdentity(previous.node, SystemRandom().getrandbits(63) or 1)
         store = CorruptStore(previous, corruption.diagnosis)
         storage = NodeStorage(config, identity, IdentityFile(Path(config.data_dir)), store)
-    return Node(storage, security, metrics)
+    return Node(storage, security=security, metrics=metrics)
 
 
 class Node:
@@ -118,7 +118,7 @@ class Node:
         metrics: Its metrics.
     """
 
-    def __init__(self, storage: NodeStorage[Kv | CorruptStore], security: Security, metrics: Metrics) -> None:
+    def __init__(self, storage: NodeStorage[Kv | CorruptStore], *, security: Security, metrics: Metrics) -> None:
         config = self._config = storage.config
         self._security = security
         self._stored_identity = storage.stored_identity
