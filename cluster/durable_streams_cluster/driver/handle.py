@@ -82,8 +82,7 @@ class GroupHandle:
         try:
             command = self._admission.admit(command, size)
         except StorageError as error:
-            self.fail(error)
-            raise Unavailable(_FAILED) from error
+            raise self.fail(error) from error
         future, sampler = WriteFuture(), self.metrics.commit_sampler
         if sampler.skip:
             sampler.skip -= 1
@@ -187,9 +186,13 @@ class GroupHandle:
         """Whether the node has hit a fatal error and is stopping."""
         return self._ready_loop.failure is not None
 
-    def fail(self, error: BaseException) -> None:
-        """Stop the node because of a fatal error, such as an unreadable store."""
+    def fail(self, error: BaseException) -> Unavailable:
+        """Stop the node because of a fatal error, and return the error for the client.
+
+        A storage error is fatal even during a read.
+        """
         self._ready_loop.fail(error)
+        return Unavailable(_FAILED)
 
     def _check_available(self) -> None:
         if self._ready_loop.failure is not None:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.common.errors import StorageError, Unavailable
+from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams.commands import WriteCommand
 
@@ -49,8 +49,7 @@ class DeferredWrites:
                     self._group.release(size)  # Submitting reserves this memory again.
                 submit(command, size).add_done_callback(future.set_result)
             except StorageError as error:
-                self._group.fail(error)
-                future.set_result(Unavailable("this node has failed and is stopping"))
+                future.set_result(self._group.fail(error))
             except Exception as error:
                 future.set_result(error)
             if self.last_by_path[command.path] is asyncio.current_task():

@@ -248,8 +248,7 @@ class ExpiryManager:
         try:
             expirations = self._expire_commands(path, self._group.cluster_time_ms())
         except StorageError as error:
-            self._group.fail(error)
-            raise Unavailable("this node has failed and is stopping") from error
+            raise self._group.fail(error) from error
         return self._group.propose(expirations[0], COMMAND_OVERHEAD_BYTES) if expirations else None
 
     def _check_clock_skew(self) -> bool:

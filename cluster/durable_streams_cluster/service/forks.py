@@ -173,8 +173,7 @@ class ForkResolver:
             try:
                 await self._propose(write, pending)
             except StorageError as error:
-                self._group.fail(error)
-                write.future.set_result(Unavailable("this node has failed and is stopping"))
+                write.future.set_result(self._group.fail(error))
             except Exception as error:
                 write.future.set_result(error)
         del self.queues[path]

@@ -214,14 +214,14 @@ class LocalStreamService:
                 return self._propose(command, size)
             return self._quota_gate.submit(attach_quota(command, self._view, authenticator, self.remote_usage), size)
         except StorageError as error:
-            raise self._fail_node(error) from error
+            raise self._group.fail(error) from error
 
     def _propose(self, command: WriteCommand, size: int) -> WriteFuture:
         if type(command) is Create or self._fork_resolver.queues or self._view.applied.group.intents:
             try:
                 queued = self._fork_resolver.enqueue_if_needed(command, size)
             except StorageError as error:
-                raise self._fail_node(error) from error
+                raise self._group.fail(error) from error
             if queued is not None:
                 return queued
         return self._group.propose(command, size)
@@ -244,14 +244,14 @@ class LocalStreamService:
             lookup = await self.expiry.lookup(path)
             return describe_stream(self._view, *lookup) if isinstance(lookup, tuple) else lookup
         except StorageError as error:
-            raise self._fail_node(error) from error
+            raise self._group.fail(error) from error
 
     async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         try:
             return await self._list(prefix, after, limit)
         except StorageError as error:
-            raise self._fail_node(error) from error
+            raise self._group.fail(error) from error
 
     async def _read_barrier(self) -> None:
         if self._group.is_sole_voter:
@@ -323,7 +323,7 @@ class LocalStreamService:
         except SegmentLost as lost:
             return await self._explain_lost_segment(path, lookup, lost)
         except StorageError as error:
-            raise self._fail_node(error) from error
+            raise self._group.fail(error) from error
 
     async def _explain_lost_segment(self, path: str, before: LookupResult, lost: SegmentLost) -> ReadRejected:
         """Report lost data only if the fork still exists. Deleting a fork also releases its segments."""
@@ -331,7 +331,7 @@ class LocalStreamService:
             # The other shard may have dropped the segment before this replica has applied the deletion.
             current = await self.expiry.lookup(path)
         except StorageError as error:
-            raise self._fail_node(error) from error
+            raise self._group.fail(error) from error
         if not isinstance(current, tuple):
             return current
         return OffsetGone(lost.end) if isinstance(before, tuple) and before[0] == current[0] else NotFound()
@@ -399,13 +399,8 @@ class LocalStreamService:
             bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes))
             page = self._read_local(lookup, at, bounds)
         except StorageError as error:
-            raise self._fail_node(error) from error
+            raise self._group.fail(error) from error
         return None if isinstance(page, asyncio.Future) else page
-
-    def _fail_node(self, error: StorageError) -> Unavailable:
-        """Stop the node and return the error for the client. A storage error is fatal even during a read."""
-        self._group.fail(error)
-        return Unavailable("this node has failed and is stopping")
 
     def _read_local(
         self, lookup: LookupResult, at: Offset | OffsetSentinel, bounds: PageBounds

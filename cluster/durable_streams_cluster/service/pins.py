@@ -9,7 +9,7 @@ import asyncio
 from functools import partial
 
 from durable_streams_cluster.api.shards import ShardCalls
-from durable_streams_cluster.common.errors import StorageError, Unavailable
+from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.driver.admission import BackupInProgress, refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_protocol import (
@@ -67,7 +67,7 @@ class PinManager:
                 if loop.time() >= deadline_s:
                     raise
             except StorageError as error:
-                raise self._fail_node(error) from error
+                raise self._group.fail(error) from error
             else:
                 self._steps.report(ForkStep.PIN_APPLIED)
                 assert isinstance(outcome, PinOutcome)
@@ -90,7 +90,7 @@ class PinManager:
             intent = view.intent(request.path)
             return view.meta(request.ref) is not None or (intent is not None and intent.pin.fork_ref == request.ref)
         except StorageError as error:
-            raise self._fail_node(error) from error
+            raise self._group.fail(error) from error
 
     async def audit_pins(self) -> None:
         """Audit the pins that are old enough and have not been audited. The leader calls this periodically."""
@@ -107,7 +107,3 @@ class PinManager:
 
     def _fork_shard(self, pin: ForkPin) -> int:
         return self._shards.slots.shard_of_slot(pin.fork_ref.slot)
-
-    def _fail_node(self, error: StorageError) -> Unavailable:
-        self._group.fail(error)
-        return Unavailable("this node has failed and is stopping")

@@ -8,8 +8,7 @@ again. The calls need only read barriers and repair commands, so several shards 
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 
 import msgspec
 
@@ -118,12 +117,14 @@ class Reconciler:
     async def _list_forks(self, request: ListForks) -> ForkPage:
         await self._group.read_barrier()
         view, forks = self._group.view, []
-        with self._failing_node_on_storage_error():
+        try:
             paths = view.paths("", request.after, PAGE_SIZE)
             for path in paths:
                 fork = pin_of(view, path)
                 if fork is not None and self._involves(request.recovered_shard, fork.path):
                     forks.append(fork)
+        except StorageError as error:
+            raise self._group.fail(error) from error
         after = paths[-1] if len(paths) == PAGE_SIZE else None
         return ForkPage(tuple(forks), after, view.group_state().generation_floor)
 
@@ -133,8 +134,10 @@ class Reconciler:
 
     async def _reaudit_pins(self, request: ReauditPins) -> PinPage:
         await self._group.read_barrier()
-        with self._failing_node_on_storage_error():
+        try:
             pins = self._group.view.pins(request.after, PAGE_SIZE)
+        except StorageError as error:
+            raise self._group.fail(error) from error
         await self._propose_all(
             ReauditPin(pin.origin.parent.path, pin.fork_ref)
             for pin in pins
@@ -150,11 +153,3 @@ class Reconciler:
             await self._group.propose(command, COMMAND_OVERHEAD_BYTES)
 
         await asyncio.gather(*map(propose, commands))
-
-    @contextmanager
-    def _failing_node_on_storage_error(self) -> Iterator[None]:
-        try:
-            yield
-        except StorageError as error:
-            self._group.fail(error)
-            raise Unavailable("this node has failed and is stopping") from error

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable
 import msgspec
 
 from durable_streams_cluster.api.shards import Method, ShardCalls
-from durable_streams_cluster.common.errors import ClusterError, StorageError, Unavailable
+from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 
@@ -70,8 +70,7 @@ class UsageReporter:
                     yield UsageReport([(owner, view.usage(owner)) for owner in names])
                     await asyncio.sleep(0)
         except StorageError as error:
-            self._group.fail(error)
-            raise Unavailable("this node has failed and is stopping") from error
+            raise self._group.fail(error) from error
         finally:
             del view.usage_watchers[token]
 

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.shards import Method
-from durable_streams_cluster.common.errors import StorageError, Unavailable
+from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams import forks, read, retention, seek
@@ -136,8 +136,7 @@ class SegmentServer:
                         return cast("Answer", stop.value)
                     await asyncio.sleep(0)
         except StorageError as error:
-            self._group.fail(error)
-            raise Unavailable("this node has failed and is stopping") from error
+            raise self._group.fail(error) from error
         return Answer(is_missing=True)
 
     def _find_segment(self, query: Query) -> StreamMeta | None:
