@@ -15,6 +15,8 @@ from durable_streams_cluster.streams.commands import AssignSlots, Command
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
+COMMAND_OVERHEAD_BYTES = 512
+"""Estimated fixed memory overhead of a proposed command, in bytes, excluding any stream data that it carries."""
 ISOLATION_TICKS = 300
 """After this many ticks without a leader, a node assumes that it is partitioned and that other nodes can serve."""
 _FAILED = "this node has failed and is stopping"
@@ -57,14 +59,15 @@ class GroupHandle:
         self._clock = clock
         self._tracer = tracer
 
-    def propose(self, command: Command, size: int) -> WriteFuture:
+    def propose(self, command: Command, size: int = COMMAND_OVERHEAD_BYTES) -> WriteFuture:
         """Propose a command and return the future of its replicated outcome.
 
         Nothing was proposed if this method raises.
 
         Args:
             command: The command to replicate.
-            size: Bytes it holds in memory, counted against ``Limits.max_inflight_bytes``.
+            size: Bytes it holds in memory, counted against ``Limits.max_inflight_bytes``. The default suits a
+                command that carries no stream data.
 
         Raises:
             BadRequest: The command is too large for the log and the transport.

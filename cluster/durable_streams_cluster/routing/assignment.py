@@ -4,7 +4,6 @@ import asyncio
 
 from durable_streams_cluster.common.errors import ClusterError, ConfigError
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams.commands import AssignSlots
 from durable_streams_cluster.streams.view import GroupState
 from durable_streams_proto.slots import SlotMap
@@ -40,7 +39,7 @@ async def assign_slots(group: GroupHandle, shard: int, slots: SlotMap) -> None:
     """Return once the local replica has applied the shard's assignment. Raises ConfigError if it has another one."""
     while not check_assignment(group.view.group_state(), shard, slots.shard_count):
         try:
-            await group.propose(AssignSlots(shard, slots.shard_count, slots.ranges_of(shard)), COMMAND_OVERHEAD_BYTES)
+            await group.propose(AssignSlots(shard, slots.shard_count, slots.ranges_of(shard)))
         except ClusterError as error:
             if not (error.retryable or error.maybe_applied):
                 raise

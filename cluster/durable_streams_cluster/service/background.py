@@ -12,7 +12,6 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.local import LocalStreamService
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.scan import ProposalLimiter
 from durable_streams_cluster.storage.stream_reader import ExpiryEntry
 from durable_streams_cluster.streams.commands import RescheduleExpiry
@@ -151,4 +150,4 @@ class BackgroundTasks:
         current_deadline_ms = meta.touched_at + meta.ttl_s * 1000
         if current_deadline_ms <= entry.due_ms:
             return None
-        return self._group.propose(RescheduleExpiry(entry.path, entry.ref.id), COMMAND_OVERHEAD_BYTES)
+        return self._group.propose(RescheduleExpiry(entry.path, entry.ref.id))

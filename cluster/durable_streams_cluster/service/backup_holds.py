@@ -4,7 +4,6 @@ import logging
 
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams.commands import Hold, Release
 from durable_streams_cluster.streams.outcomes import Held, Released
 
@@ -28,12 +27,12 @@ class BackupHolds:
         shards.serve(RELEASE, self._release)
 
     async def _hold(self, command: Hold) -> Held:
-        outcome = await self._group.propose(command, COMMAND_OVERHEAD_BYTES)
+        outcome = await self._group.propose(command)
         assert isinstance(outcome, Held)
         return outcome
 
     async def _release(self, command: Release) -> Released:
-        outcome = await self._group.propose(command, COMMAND_OVERHEAD_BYTES)
+        outcome = await self._group.propose(command)
         assert isinstance(outcome, Released)
         return outcome
 

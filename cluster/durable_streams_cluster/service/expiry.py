@@ -25,7 +25,6 @@ from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_intents import wait_for_intent
 from durable_streams_cluster.service.leases import LeaseManager
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND
 from durable_streams_cluster.streams import expiry, ownership
 from durable_streams_cluster.streams.commands import (
@@ -249,7 +248,7 @@ class ExpiryManager:
             expirations = self._expire_commands(path, self._group.cluster_time_ms())
         except StorageError as error:
             raise self._group.fail(error) from error
-        return self._group.propose(expirations[0], COMMAND_OVERHEAD_BYTES) if expirations else None
+        return self._group.propose(expirations[0]) if expirations else None
 
     def _check_clock_skew(self) -> bool:
         """Return whether this node's wall clock disagrees with the other voters' clocks, and warn when that begins.
@@ -293,7 +292,7 @@ class ExpiryManager:
             self._renewed[ref] = cluster_ms
             return False
         try:
-            touch = self._group.propose(Touch(path, ref.id), COMMAND_OVERHEAD_BYTES)
+            touch = self._group.propose(Touch(path, ref.id))
         except Overloaded:
             self._renewed[ref] = cluster_ms  # Serve the read anyway. A later read replicates the renewal.
             return False

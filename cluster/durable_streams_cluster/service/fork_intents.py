@@ -15,7 +15,6 @@ from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, 
 from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S, PIN, ForkStep, ForkSteps, PinOutcome, sweep
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.streams.commands import AbortFork, CompleteFork, Create, Pin
 from durable_streams_cluster.streams.outcomes import (
@@ -149,7 +148,7 @@ class IntentCoordinator:
         is_pinned = isinstance(answer, Pinned)
         command = CompleteFork(path, fork_id, answer.origin) if isinstance(answer, Pinned) else AbortFork(path, fork_id)
         try:
-            outcome = await self._group.propose(command, COMMAND_OVERHEAD_BYTES)
+            outcome = await self._group.propose(command)
         except ClusterError as error:
             raise OutcomeUnknown(f"the fork {path!r} may or may not be created: repeat the request") from error
         self._steps.report(ForkStep.COMPLETE_APPLIED if is_pinned else ForkStep.ABORT_APPLIED)

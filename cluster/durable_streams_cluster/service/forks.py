@@ -28,10 +28,9 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
 from durable_streams_cluster.driver.admission import PathReserved, StaleForkPoint
-from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.service.fork_intents import IntentCoordinator, wait_for_intent
 from durable_streams_cluster.service.inherited import InheritedReader
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams import forks, intents
 from durable_streams_cluster.streams.commands import Create, Pin, WriteCommand
 from durable_streams_cluster.streams.outcomes import IntentStored, Outcome

@@ -19,7 +19,6 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.common.limits import MAX_LEASE_MS
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams.commands import ExpireLease
 from durable_streams_cluster.streams.metadata import Lease, StreamRef
 from durable_streams_cluster.streams.outcomes import LeaseExpired
@@ -206,7 +205,7 @@ class LeaseManager:
         try:
             futures = []
             for command in commands:
-                futures.append(self._group.propose(command, COMMAND_OVERHEAD_BYTES))
+                futures.append(self._group.propose(command))
                 futures[-1].add_done_callback(partial(self._record_expiry, command))
             for future in futures:
                 await future

@@ -40,7 +40,7 @@ from durable_streams_cluster.common.errors import Overloaded, StorageError, Unav
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, MIB, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
-from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.backup_holds import BackupHolds
 from durable_streams_cluster.service.deferred_writes import DeferredWrites
@@ -55,7 +55,7 @@ from durable_streams_cluster.service.pins import PinManager
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.reconciliation import Reconciler
 from durable_streams_cluster.service.remote_usage import WATCH_USAGE, RemoteUsage, UsageReporter
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES, RetentionManager
+from durable_streams_cluster.service.retention import RetentionManager
 from durable_streams_cluster.service.scan import is_stored_data_unchanged
 from durable_streams_cluster.service.seeker import MAX_ATTEMPTS, Seeker, SeekResult
 from durable_streams_cluster.service.segment_server import QUERY_SEGMENT, SegmentServer

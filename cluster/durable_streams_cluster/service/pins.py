@@ -25,7 +25,6 @@ from durable_streams_cluster.service.fork_protocol import (
     sweep,
 )
 from durable_streams_cluster.service.forks import ForkResolver
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.streams import ownership
 from durable_streams_cluster.streams.commands import ConfirmPin, Pin, Unpin
@@ -74,7 +73,7 @@ class PinManager:
                 return PinResponse(outcome)
 
     async def _unpin(self, command: Unpin) -> bool:
-        outcome = await self._group.propose(command, COMMAND_OVERHEAD_BYTES)
+        outcome = await self._group.propose(command)
         self._steps.report(ForkStep.UNPIN_APPLIED)
         if isinstance(outcome, UnpinQueued):  # The cascade continues on another shard.
             await self._outbox.try_deliver(outcome.unpin)
@@ -102,7 +101,7 @@ class PinManager:
         has_fork = await self._shards.call(self._fork_shard(pin), AUDIT, request, timeout_s=CALL_TIMEOUT_S)
         self._steps.report(ForkStep.AUDIT_ANSWERED)
         command = ConfirmPin(source, pin.fork_ref, pin.pinned_ms) if has_fork else Unpin(source, pin.fork_ref)
-        await self._group.propose(command, COMMAND_OVERHEAD_BYTES)
+        await self._group.propose(command)
         self._steps.report(ForkStep.AUDIT_APPLIED)
 
     def _fork_shard(self, pin: ForkPin) -> int:

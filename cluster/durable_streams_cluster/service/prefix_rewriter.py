@@ -12,8 +12,7 @@ from collections.abc import AsyncIterator, Sequence
 
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import KIB
-from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
+from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.service.scan import OperationAborted
 from durable_streams_cluster.streams.commands import Compact, CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
@@ -99,7 +98,7 @@ class PrefixRewriter:
             base_prefix_id = meta.compacted_prefix_id
             with contextlib.suppress(ClusterError):  # On failure, the next rewrite discards the draft.
                 discard_draft = Compact(path, ref.id, meta.draft.id, records=(), upto=-1, base_prefix_id=base_prefix_id)
-                self._group.propose(discard_draft, COMMAND_OVERHEAD_BYTES)
+                self._group.propose(discard_draft)
 
     async def _propose(self, ref: StreamRef, command: Compact, size: int) -> int:
         """Propose one part, and return the ID of the stream's draft afterwards, or 0 if there is no draft."""

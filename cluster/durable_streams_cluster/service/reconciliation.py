@@ -16,7 +16,6 @@ from durable_streams_cluster.api.shards import Method, Request, Response, ShardC
 from durable_streams_cluster.common.errors import ClusterError, StorageError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams.commands import FinishRecovery, ReauditPin, RestorePin
 from durable_streams_cluster.streams.recovery import floor_after_recovery, pin_of
 from durable_streams_cluster.streams.view import ForkPin
@@ -150,6 +149,6 @@ class Reconciler:
 
     async def _propose_all(self, commands: Iterable[RestorePin | ReauditPin | FinishRecovery]) -> None:
         async def propose(command: RestorePin | ReauditPin | FinishRecovery) -> None:
-            await self._group.propose(command, COMMAND_OVERHEAD_BYTES)
+            await self._group.propose(command)
 
         await asyncio.gather(*map(propose, commands))

@@ -37,8 +37,6 @@ MAX_CACHED_AGES = 20_000
 """Maximum number of streams for which the time of the oldest append is cached."""
 QUERY_WAIT_S = 1.0
 """Time limit for another shard to find a trim position in the data that a fork inherits from it."""
-COMMAND_OVERHEAD_BYTES = 512
-"""Estimated fixed memory overhead of a proposed command, in bytes, excluding any stream data that it carries."""
 
 
 class RetentionManager:
@@ -110,7 +108,7 @@ class RetentionManager:
         if position <= meta.head:
             return None
         try:
-            return self._group.propose(Trim(path, ref.id, position), COMMAND_OVERHEAD_BYTES)
+            return self._group.propose(Trim(path, ref.id, position))
         except Overloaded:
             self._trim_queue[path] = None  # Retry in a later round.
             return None

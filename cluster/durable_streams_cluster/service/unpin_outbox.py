@@ -8,7 +8,6 @@ from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S, UNPIN, ForkStep, ForkSteps, sweep
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.streams.commands import ConfirmUnpin, Unpin
 from durable_streams_cluster.streams.outcomes import Deleted, UnpinQueued
 
@@ -58,7 +57,7 @@ class UnpinOutbox:
     async def _deliver(self, unpin: Unpin) -> None:
         await self._shards.call(self._source_shard(unpin), UNPIN, unpin, timeout_s=CALL_TIMEOUT_S)
         self._steps.report(ForkStep.UNPIN_ANSWERED)
-        await self._group.propose(ConfirmUnpin(unpin.fork_ref), COMMAND_OVERHEAD_BYTES)
+        await self._group.propose(ConfirmUnpin(unpin.fork_ref))
         self._steps.report(ForkStep.UNPIN_CONFIRMED)
 
     def _source_shard(self, unpin: Unpin) -> int:

@@ -22,7 +22,7 @@ class ProposalSpy:
         self._propose = world.driver.group.propose
         world.driver.group.propose = self.propose  # type: ignore[method-assign]
 
-    def propose(self, command: Command, size: int) -> WriteFuture:
+    def propose(self, command: Command) -> WriteFuture:
         future = self._propose(command, size)
         self.proposed, self.in_flight = self.proposed + 1, self.in_flight + 1
         self.peak = max(self.peak, self.in_flight)

@@ -15,12 +15,11 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection, Iterator
 
 from durable_streams_cluster.common.limits import MIB
-from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.features.yjs.merge_process import MergePool
 from durable_streams_cluster.features.yjs.paths import BINARY, EMPTY_UPDATE, LOG_PREFIX
 from durable_streams_cluster.service.compaction_queue import CompactionQueue, data_bytes_before
 from durable_streams_cluster.service.prefix_rewriter import PrefixRewriter, pack_into_last_append
-from durable_streams_cluster.service.retention import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.service.scan import OperationAborted, is_stored_data_unchanged, scan_appends
 from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Append, CompactedRecord
