@@ -23,6 +23,7 @@ from durable_streams_cluster.service.scan import (
     ProposalLimiter,
     StreamScanner,
     is_stored_data_unchanged,
+    run_slices,
 )
 from durable_streams_cluster.streams import retention
 from durable_streams_cluster.streams.commands import Trim
@@ -160,11 +161,6 @@ class RetentionManager:
         if oldest_ms >= before_ms:
             return meta.head
         search = retention.trim_position_by_age(view, ref, meta, before_ms)
-        while True:
-            if not is_stored_data_unchanged(view, ref, meta):
-                return meta.head  # The stream was deleted, trimmed or compacted while this task yielded.
-            try:
-                next(search)
-            except StopIteration as stop:
-                return int(stop.value)
-            await asyncio.sleep(0)
+        # The stream may be deleted, trimmed or compacted while this task yields.
+        position = await run_slices(search, lambda: is_stored_data_unchanged(view, ref, meta))
+        return meta.head if position is None else position

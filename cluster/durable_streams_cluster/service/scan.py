@@ -1,7 +1,8 @@
 """Helpers for background tasks that scan many streams, or one large stream, in bounded batches."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from typing import TypeVar, cast
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError
@@ -10,6 +11,8 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import Record
+
+T = TypeVar("T")
 
 STREAMS_PER_ROUND = 500
 """Maximum number of streams examined in one round, which is one run of a periodic background task."""
@@ -44,6 +47,25 @@ def is_stored_data_unchanged(view: StreamReader, ref: StreamRef, meta: StreamMet
         and not current.deleted
         and (current.head, current.compacted_prefix) == (meta.head, meta.compacted_prefix)
     )
+
+
+async def run_slices(slices: Generator[None, None, T], is_valid: Callable[[], bool]) -> T | None:
+    """Run ``slices`` and let other tasks run between them.
+
+    Args:
+        slices: A long computation, which yields after each slice of work.
+        is_valid: Called before each slice. Returns whether the store still has the records that the computation reads.
+
+    Returns:
+        The generator's result, or None as soon as ``is_valid`` returns False.
+    """
+    while is_valid():
+        try:
+            next(slices)
+        except StopIteration as stop:
+            return cast("T", stop.value)
+        await asyncio.sleep(0)
+    return None
 
 
 class ProposalLimiter:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import NamedTuple, cast
 
 from msgspec.structs import replace
@@ -14,7 +15,7 @@ from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.service.expiry import LookupResult
 from durable_streams_cluster.service.inherited import InheritedReader
 from durable_streams_cluster.service.page_cache import PageBounds
-from durable_streams_cluster.service.scan import is_stored_data_unchanged
+from durable_streams_cluster.service.scan import is_stored_data_unchanged, run_slices
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import read, seek
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
@@ -118,13 +119,9 @@ class Seeker:
                 lookup = self._lookup_local(path)
                 if not isinstance(lookup, tuple):
                     return lookup
-                search = self._search(*lookup, at, bounds)
-                try:
-                    while is_stored_data_unchanged(self._view, *lookup):
-                        next(search)
-                        await asyncio.sleep(0)
-                except StopIteration as stop:
-                    return cast("_LocalResult | OffsetGone", stop.value)
+                is_valid = partial(is_stored_data_unchanged, self._view, *lookup)
+                if (result := await run_slices(self._search(*lookup, at, bounds), is_valid)) is not None:
+                    return result
         raise Overloaded(_TRIMMED)
 
     def _search(

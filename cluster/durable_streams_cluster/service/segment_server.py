@@ -4,9 +4,8 @@ A query names its stream by ID, because the stream may have been deleted or trim
 replica that has the segment answers without a read barrier, because committed records never change.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Generator
-from typing import assert_never, cast
+from typing import assert_never
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +14,7 @@ from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.scan import run_slices
 from durable_streams_cluster.streams import forks, read, retention, seek
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import Record, limit_records
@@ -103,6 +103,8 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
     """Whether the shard does not have the segment, even after a read barrier."""
 
 
+_MISSING = Answer(is_missing=True)
+
 QUERY_SEGMENT = Method("service.query_segment", Query, Answer)
 
 
@@ -126,18 +128,13 @@ class SegmentServer:
             if self._find_segment(query) is None:
                 await self._read_barrier()
             async with self._queue.permit(query.work_bytes):
-                steps = None
+                if (meta := self._find_segment(query)) is None:
+                    return _MISSING
+                slices = self._run(query.segment.ref, meta, query.operation)
                 # Check before every slice: if the fork is deleted, its pin no longer protects the records.
-                while (meta := self._find_segment(query)) is not None:
-                    steps = steps or self._run(query.segment.ref, meta, query.operation)
-                    try:
-                        next(steps)
-                    except StopIteration as stop:
-                        return cast("Answer", stop.value)
-                    await asyncio.sleep(0)
+                return await run_slices(slices, lambda: self._find_segment(query) is not None) or _MISSING
         except StorageError as error:
             raise self._group.fail(error) from error
-        return Answer(is_missing=True)
 
     def _find_segment(self, query: Query) -> StreamMeta | None:
         """Return the ancestor's metadata with head and tail narrowed to the segment, or None if records are missing."""
