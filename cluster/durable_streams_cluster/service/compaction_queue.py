@@ -68,11 +68,10 @@ class CompactionQueue:
 
     async def _compact_or_requeue(self, path: str, worker_class: int) -> bool:
         """Compact a stream, or move it to the queue of a larger size class. Return whether it was moved."""
-        view = self._group.view
-        ref = view.find(path) if self._group.is_active_leader else None
-        meta = view.meta(ref) if ref is not None else None
-        if ref is None or meta is None or meta.deleted:
+        stream = self._group.view.find_live(path) if self._group.is_active_leader else None
+        if stream is None:
             return False
+        ref, meta = stream
         stream_class = size_class(data_bytes_before(meta, meta.tail))
         if stream_class > worker_class:
             self._queues[stream_class].put_nowait(path)

@@ -232,11 +232,10 @@ class ExpiryManager:
             expiration = self.expire_if_due(path)
             if expiration is not None:
                 await expiration
-            ref = self._view.find(path) if renew else None
-            meta = self._view.meta(ref) if ref is not None else None
-            if ref is None or meta is None or meta.deleted or meta.ttl_s is None:
+            stream = self._view.find_live(path) if renew else None
+            if stream is None or stream[1].ttl_s is None:
                 return
-            waited_for_commit = await self._renew(path, ref, meta)
+            waited_for_commit = await self._renew(path, *stream)
             if not waited_for_commit:
                 return
             # The stream may have expired or been replaced during the wait. Check it again, but do not renew it twice.

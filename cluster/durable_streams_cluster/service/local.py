@@ -270,18 +270,14 @@ class LocalStreamService:
                 if is_hidden:
                     paths = [AFTER_RESERVED]  # The next batch starts after paths[-1], past all internal streams.
                     break
-                ref = self._view.find(path)
-                meta = self._view.meta(ref) if ref is not None else None
-                if ref is None or meta is None or meta.deleted:
+                if (stream := self._view.find_live(path)) is None:
                     continue
                 # Only the leader knows of recent TTL renewals. Other nodes list an expired stream until they apply its
                 # Expire command.
-                is_known_expired = self._group.is_leader and self.expiry.is_due(
-                    ref, meta, self._group.cluster_time_ms()
-                )
+                is_known_expired = self._group.is_leader and self.expiry.is_due(*stream, self._group.cluster_time_ms())
                 if is_known_expired:
                     continue
-                info = describe_listed_stream(self._view, ref, meta)
+                info = describe_listed_stream(self._view, *stream)
                 page_bytes += estimate_row_bytes(info)
                 if page_bytes > MAX_LISTING_BYTES:
                     return Listing(infos, infos[-1].path)

@@ -67,7 +67,7 @@ class RetentionManager:
         if retain_bytes is None or not self._group.is_active_leader:
             return
         with contextlib.suppress(StorageError):  # Do not fail the append. The scan will hit the same error.
-            stream = self._find(path)
+            stream = self._group.view.find_live(path)
             if stream is None:
                 return
             _, meta = stream
@@ -93,15 +93,9 @@ class RetentionManager:
                 await asyncio.sleep(0)
         await proposals.drain()
 
-    def _find(self, path: str) -> tuple[StreamRef, StreamMeta] | None:
-        view = self._group.view
-        ref = view.find(path)
-        meta = view.meta(ref) if ref is not None else None
-        return (ref, meta) if ref is not None and meta is not None and not meta.deleted else None
-
     async def _trim(self, path: str) -> WriteFuture | None:
         """Propose to trim the stream if it exceeds a limit. Return None if nothing was proposed."""
-        stream = self._find(path)
+        stream = self._group.view.find_live(path)
         if stream is None:
             return None
         ref, meta = stream

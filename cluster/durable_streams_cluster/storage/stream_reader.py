@@ -136,6 +136,12 @@ class StreamReader:
             meta = _cache_put(self._metas, ref, codecs.decode_meta(value))
         return meta
 
+    def find_live(self, path: str) -> tuple[StreamRef, StreamMeta] | None:
+        """Return the stream at ``path`` with its metadata, or None if there is none or it is soft-deleted."""
+        ref = self.find(path)
+        meta = self.meta(ref) if ref is not None else None
+        return None if ref is None or meta is None or meta.deleted else (ref, meta)
+
     def user_metadata(self, ref: StreamRef) -> UserMetadata | None:
         """Return the stored user metadata of a stream, if any. It is not cached."""
         value = self._kv.get(_DATA, keys.user_metadata(ref.slot, self.epoch, ref.id))
