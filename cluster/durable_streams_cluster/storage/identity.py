@@ -102,12 +102,6 @@ def _checksum_line(text: bytes) -> bytes:
     return b"%08x\n" % zlib.crc32(text)
 
 
-def _verify_checksum(text: bytes, checksum: bytes) -> None:
-    """Raise ``ValueError`` if the checksum line is present and does not match ``text``."""
-    if checksum and checksum != _checksum_line(text):
-        raise ValueError("checksum mismatch")
-
-
 class IdentityFile:
     """The ``identity`` file of a data directory."""
 
@@ -130,7 +124,8 @@ class IdentityFile:
         text, _, checksum = content.partition(b"\n")
         try:
             identity = _decode(text)
-            _verify_checksum(text, checksum)
+            if checksum and checksum != _checksum_line(text):
+                raise ValueError("checksum mismatch")
         except (ValueError, RecursionError) as error:
             raise CorruptData(
                 f"{self._path} is corrupt: {error}. Nothing was changed. Next step: restore the file or, in a cluster, "

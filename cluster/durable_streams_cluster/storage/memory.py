@@ -174,7 +174,7 @@ class MemoryKv:
         # Capture the blocks here. A generator's body does not run until the first ``next``, which would be too late for
         # the snapshot.
         blocks = self._tables[family].scan(start, end)
-        return _iter_backward(blocks, start, end) if reverse else _iter_forward(blocks, start, end)
+        return _iter_pairs(blocks, start, end, reverse=reverse)
 
     def write(self, batch: WriteBatch) -> None:
         """Apply ``batch``.
@@ -231,21 +231,8 @@ class MemoryKv:
             raise StorageError("the store is closed")
 
 
-def _iter_forward(blocks: list[_Block], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-    last_index = len(blocks) - 1
-    for block_index, block in enumerate(blocks):
-        # Only the outermost blocks can hold keys outside the range.
-        low = bisect_left(block.keys, start) if block_index == 0 else 0
-        high = bisect_left(block.keys, end) if block_index == last_index else len(block.keys)
-        for key_index in range(low, high):
-            yield block.keys[key_index], block.values[key_index]
-
-
-def _iter_backward(blocks: list[_Block], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-    last_index = len(blocks) - 1
-    for block_index in range(last_index, -1, -1):
-        block = blocks[block_index]
-        low = bisect_left(block.keys, start) if block_index == 0 else 0
-        high = bisect_left(block.keys, end) if block_index == last_index else len(block.keys)
-        for key_index in range(high - 1, low - 1, -1):
+def _iter_pairs(blocks: list[_Block], start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+    for block in reversed(blocks) if reverse else blocks:
+        key_indexes = range(bisect_left(block.keys, start), bisect_left(block.keys, end))
+        for key_index in reversed(key_indexes) if reverse else key_indexes:
             yield block.keys[key_index], block.values[key_index]

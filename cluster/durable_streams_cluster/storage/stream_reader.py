@@ -89,20 +89,22 @@ class StreamReader:
 
     def __init__(self, kv: KvView) -> None:
         self._kv = kv
-        value = kv.get(_DATA, keys.INSTALL_EPOCHS)
-        self.epoch = (codecs.decode_install_epochs(value) if value is not None else InstallEpochs()).current
+        self.epoch = (self._load(keys.INSTALL_EPOCHS, codecs.decode_install_epochs) or InstallEpochs()).current
         """The current install epoch (see ``keys``)."""
         self._slots: OrderedDict[str, int] = OrderedDict()
         self._paths: OrderedDict[str, StreamRef] = OrderedDict()
         self._metas: OrderedDict[StreamRef, StreamMeta] = OrderedDict()
         self._producers = _ProducerCache()
         self._usages: OrderedDict[str, OwnerUsage] = OrderedDict()
-        value = kv.get(_DATA, keys.APPLIED_STATE)
-        self.applied = codecs.decode_applied(value) if value is not None else AppliedState()
+        self.applied = self._load(keys.APPLIED_STATE, codecs.decode_applied) or AppliedState()
         self.on_lease_stored: Callable[[StreamRef], None] | None = None
         """Called after a commit for each stream that has a new lease, or one with new terms."""
         self.usage_watchers: dict[object, set[str]] = {}
         """Sets to which a commit adds each owner whose usage it changed, by a key that the watcher chooses."""
+
+    def _load(self, key: bytes, decode: Callable[[bytes], V]) -> V | None:
+        value = self._kv.get(_DATA, key)
+        return decode(value) if value is not None else None
 
     def slot_of(self, path: str) -> int:
         """Return the hash slot of ``path``."""
@@ -144,8 +146,7 @@ class StreamReader:
 
     def user_metadata(self, ref: StreamRef) -> UserMetadata | None:
         """Return the stored user metadata of a stream, if any. It is not cached."""
-        value = self._kv.get(_DATA, keys.user_metadata(ref.slot, self.epoch, ref.id))
-        return codecs.decode_user_metadata(value) if value is not None else None
+        return self._load(keys.user_metadata(ref.slot, self.epoch, ref.id), codecs.decode_user_metadata)
 
     def producer(self, ref: StreamRef, producer_id: str) -> ProducerState | None:
         """Return the state of a producer in a stream, or None if the producer is unknown."""
@@ -171,8 +172,7 @@ class StreamReader:
         """Return the intent that reserves ``path``, if any."""
         if not self.applied.group.intents:
             return None
-        value = self._kv.get(_DATA, keys.intent(self.slot_of(path), self.epoch, path))
-        return codecs.decode_intent(value) if value is not None else None
+        return self._load(keys.intent(self.slot_of(path), self.epoch, path), codecs.decode_intent)
 
     def intent_request(self, ref: StreamRef) -> Create:
         """Return the command that stored an existing intent."""
@@ -180,8 +180,7 @@ class StreamReader:
 
     def pin(self, source_slot: int, fork_id: int) -> ForkPin | None:
         """Return the pin of a fork on another shard, if any."""
-        value = self._kv.get(_DATA, keys.pin(source_slot, self.epoch, fork_id))
-        return codecs.decode_pin(value) if value is not None else None
+        return self._load(keys.pin(source_slot, self.epoch, fork_id), codecs.decode_pin)
 
     def intents(self, after: ForkIntent | None, limit: int) -> list[ForkIntent]:
         """Return up to ``limit`` intents, starting after ``after``."""
@@ -221,8 +220,8 @@ class StreamReader:
         """Return the storage usage of an owner."""
         usage = self._usages.get(owner)
         if usage is None:
-            value = self._kv.get(_DATA, keys.usage(self.epoch, owner))
-            usage = _cache_put(self._usages, owner, codecs.decode_usage(value) if value is not None else ZERO_USAGE)
+            stored = self._load(keys.usage(self.epoch, owner), codecs.decode_usage)
+            usage = _cache_put(self._usages, owner, stored or ZERO_USAGE)
         return usage
 
     def list_usage(self, after: str, limit: int) -> list[tuple[str, OwnerUsage]]:

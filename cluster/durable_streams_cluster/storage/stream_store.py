@@ -213,10 +213,7 @@ class StreamStore:
             case PutUserMetadata(ref, value):
                 self._user_metadata[ref] = value
                 key = keys.user_metadata(ref.slot, self._epoch, ref.id)
-                if value is None:
-                    batch.delete(_DATA, key)
-                else:
-                    batch.put(_DATA, key, codecs.encode_user_metadata(value))
+                _put_or_delete(batch, key, codecs.encode_user_metadata(value) if value is not None else None)
             case PutLease(ref, producer_id, message):
                 self._final_messages[ref, producer_id] = message
                 batch.put(_DATA, keys.final_message(ref.slot, self._epoch, ref.id, producer_id), message)
@@ -239,10 +236,7 @@ class StreamStore:
             case _:
                 for key, encoded in _encode_fork_write(write, self._epoch).items():
                     self._fork_values[key] = encoded
-                    if encoded is None:
-                        batch.delete(_DATA, key)
-                    else:
-                        batch.put(_DATA, key, encoded)
+                    _put_or_delete(batch, key, encoded)
 
     def sessions(self) -> dict[int, Session]:
         """Return the stored sessions, keyed by the proposer's run ID."""
@@ -271,10 +265,7 @@ class StreamStore:
     ) -> None:
         """Add the deferred writes and the applied state to ``batch``, so that all of them are stored atomically."""
         for run_id, session in sessions.items():
-            if session is None:
-                batch.delete(_DATA, keys.session(run_id))
-            else:
-                batch.put(_DATA, keys.session(run_id), codecs.encode_session(session))
+            _put_or_delete(batch, keys.session(run_id), codecs.encode_session(session) if session is not None else None)
         for ref, meta in self._metas.items():
             if meta is not None:
                 batch.put(_DATA, keys.meta(ref.slot, self._epoch, ref.id), codecs.encode_meta(meta))
@@ -341,6 +332,13 @@ class StreamStore:
             self._records[ref] = [record for record in staged if not after < record.end <= upto]
 
 
+def _put_or_delete(batch: WriteBatch, key: bytes, value: bytes | None) -> None:
+    if value is None:
+        batch.delete(_DATA, key)
+    else:
+        batch.put(_DATA, key, value)
+
+
 def _encode_fork_write(write: ForkWrite, epoch: int) -> dict[bytes, bytes | None]:
     """Return the new value of each key that a write changes. None marks a deletion."""
     match write:
@@ -395,12 +393,8 @@ def _delete_range(
     pairs = list(islice(kv.scan(_DATA, start, end), MAX_POINT_DELETE_KEYS + 1))
     batch.scanned_bytes += size + len(pairs) * _SCAN_BYTES_PER_KEY
     if len(pairs) > MAX_POINT_DELETE_KEYS:
-        batch.delete_range(
-            _DATA,
-            start,
-            end,
-            reclaim_bytes=size + _estimate_record_count(kv, start, end, size) * SST_RECORD_OVERHEAD_BYTES,
-        )
+        overhead_bytes = _estimate_record_count(kv, start, end, size) * SST_RECORD_OVERHEAD_BYTES
+        batch.delete_range(_DATA, start, end, reclaim_bytes=size + overhead_bytes)
     else:
         # A range tombstone slows down later reads of nearby keys, so delete a small range key by key.
         for key, _ in pairs:
