@@ -121,22 +121,12 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _create(view, command, stamp)
         case RenewLease():
             return _renew_lease(view, command, stamp)
-        case ExpireLease():
-            return _expire_lease(view, command, stamp)
         case Delete():
             return _delete(view, command)
         case ReplaceMetadata():
             return _replace_metadata(view, command, stamp)
-        case Touch():
-            return _touch(view, command, stamp)
-        case Expire():
-            return _expire(view, command)
-        case RescheduleExpiry():
-            return _reschedule_expiry(view, command)
-        case Trim():
-            return _trim(view, command)
-        case Compact():
-            return _compact(view, command, stamp)
+        case Touch() | Expire() | ExpireLease() | RescheduleExpiry() | Trim() | Compact():
+            return _apply_maintenance(view, command, stamp)
         case AssignSlots():
             return Applied(*ownership.assign_slots(view.group_state(), command))
         case RestorePin():
@@ -362,11 +352,8 @@ def _renew_lease(view: StreamView, command: RenewLease, stamp: Stamp) -> Applied
     return Applied(*leases.renew(view, ref, meta, command, stamp))
 
 
-def _expire_lease(view: StreamView, command: ExpireLease, stamp: Stamp) -> Applied:
+def _expire_lease(view: StreamView, ref: StreamRef, meta: StreamMeta, command: ExpireLease, stamp: Stamp) -> Applied:
     """Expire the lease, unless it has ended or was renewed after the leader's check."""
-    ref, meta = _find_target(view, command.path, command.stream_id)
-    if ref is None or meta is None:
-        return Applied(NotFound())
     lease = leases.find_lease(meta, command.holder)
     if lease is None or lease.renewed_at != command.renewed_at:
         return Applied(Updated())
@@ -387,44 +374,39 @@ def _delete(view: StreamView, command: Delete) -> Applied:
     return Applied(*forks.delete_stream(view, ref, meta), (meta.path,))
 
 
-def _touch(view: StreamView, command: Touch, stamp: Stamp) -> Applied:
+def _apply_maintenance(
+    view: StreamView, command: Touch | Expire | ExpireLease | RescheduleExpiry | Trim | Compact, stamp: Stamp
+) -> Applied:
+    """Apply a command that the leader issued for one stream, unless that stream was deleted or replaced since."""
     ref, meta = _find_target(view, command.path, command.stream_id)
     if ref is None or meta is None:
         return Applied(NotFound())
-    return Applied(Updated(), (PutMeta(ref, replace(meta, touched_at=stamp.cluster_ms)),))
+    match command:
+        case Touch():
+            return Applied(Updated(), (PutMeta(ref, replace(meta, touched_at=stamp.cluster_ms)),))
+        case Expire():
+            return _expire(view, ref, meta, command)
+        case ExpireLease():
+            return _expire_lease(view, ref, meta, command, stamp)
+        case RescheduleExpiry():
+            return _reschedule_expiry(ref, meta)
+        case Trim():
+            return Applied(Updated(), retention.trim(view, ref, meta, command.before))
+        case Compact():
+            return Applied(Updated(), compaction.apply_part(view, ref, meta, command, stamp))
 
 
-def _expire(view: StreamView, command: Expire) -> Applied:
+def _expire(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Expire) -> Applied:
     """Delete the stream, unless it has a TTL that an append or touch renewed after the leader's check."""
-    ref, meta = _find_target(view, command.path, command.stream_id)
-    if ref is None or meta is None:
-        return Applied(NotFound())
     if meta.ttl_s is not None and meta.touched_at != command.touched_at:
         return Applied(Updated())
     return Applied(*forks.delete_stream(view, ref, meta), (meta.path,))
 
 
-def _reschedule_expiry(view: StreamView, command: RescheduleExpiry) -> Applied:
-    ref, meta = _find_target(view, command.path, command.stream_id)
-    if ref is None or meta is None:
-        return Applied(NotFound())
+def _reschedule_expiry(ref: StreamRef, meta: StreamMeta) -> Applied:
     due = expiry.deadline(meta)
     move = MoveExpiry(ref, meta.path, wall=meta.ttl_s is None, old_due=meta.expiry_due, new_due=due)
     return Applied(Updated(), (move, PutMeta(ref, replace(meta, expiry_due=due))))
-
-
-def _trim(view: StreamView, command: Trim) -> Applied:
-    ref, meta = _find_target(view, command.path, command.stream_id)
-    if ref is None or meta is None:
-        return Applied(NotFound())
-    return Applied(Updated(), retention.trim(view, ref, meta, command.before))
-
-
-def _compact(view: StreamView, command: Compact, stamp: Stamp) -> Applied:
-    ref, meta = _find_target(view, command.path, command.stream_id)
-    if ref is None or meta is None:
-        return Applied(NotFound())
-    return Applied(Updated(), compaction.apply_part(view, ref, meta, command, stamp))
 
 
 def _find_target(view: StreamView, path: str, stream_id: int) -> tuple[StreamRef | None, StreamMeta | None]:
