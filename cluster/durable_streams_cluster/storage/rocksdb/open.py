@@ -119,10 +119,7 @@ def open_verified(path: Path, config: RocksConfig, synced_seq: int) -> tuple[Rdi
         shutil.rmtree(path, ignore_errors=True)
         return _create(path, config), 0
     mode, seq = _plan_recovery(path, config, synced_seq)
-    try:
-        database = config.open(path, mode)
-    except Exception as error:
-        raise _to_open_error(path, error) from error
+    database = _open_existing(path, config, mode, read_only=False)
     recovered_seq = _read_last_seq(database, path)
     if recovered_seq is None:  # Power was lost after the database was created and before its initial keys were written.
         _write_initial_keys(database)
@@ -144,8 +141,12 @@ def open_read_only(path: Path, config: RocksConfig, synced_seq: int) -> Rdict:
     if not _is_used(path, synced_seq):
         raise CorruptData(f"{path} is empty: the database was never used")
     mode, _ = _plan_recovery(path, config, synced_seq)
+    return _open_existing(path, config, mode, read_only=True)
+
+
+def _open_existing(path: Path, config: RocksConfig, mode: DBRecoveryMode, *, read_only: bool) -> Rdict:
     try:
-        return config.open(path, mode, read_only=True)
+        return config.open(path, mode, read_only=read_only)
     except Exception as error:
         raise _to_open_error(path, error) from error
 
@@ -207,10 +208,8 @@ def _last_seq_if_truncated(path: Path, config: RocksConfig, corrupt_wal: Path, o
     with _scratch_copy(path, list_wals(path), {corrupt_wal: offset}) as scratch_dir:
         try:
             database = config.open(path, DBRecoveryMode.point_in_time(), read_only=True, wal_dir=scratch_dir)
-            try:
+            with contextlib.closing(database):
                 return _read_last_seq(database, path) or 0
-            finally:
-                database.close()
         except StorageError:
             raise
         except Exception as error:
@@ -264,12 +263,7 @@ def _try_truncate_manifest(path: Path, config: RocksConfig, synced_seq: int) -> 
     ) as scratch_dir:
         try:
             database = config.open(scratch_dir, DBRecoveryMode.point_in_time(), read_only=True)
-            try:
-                seq = _read_last_seq(database, path) or 0
-                _verify_families(database, path, seq)
-                _verify_blob_files(database, path)
-            finally:
-                database.close()
+            seq = _verify_and_close(database, path)
         except Exception:  # The caller's error, from the untruncated file, is more informative.
             return False
     if seq < synced_seq:
@@ -304,16 +298,8 @@ def _choose_recovery_mode(path: Path, config: RocksConfig, synced_seq: int) -> t
         # corruption distinguishes the two cases.
         detail = describe_corruption(path, strict_error)
         mode = DBRecoveryMode.point_in_time()
-        try:
-            database = config.open(path, mode, read_only=True)
-        except Exception as error:
-            raise _to_open_error(path, error) from error
-    try:
-        seq = _read_last_seq(database, path) or 0
-        _verify_families(database, path, seq)
-        _verify_blob_files(database, path)
-    finally:
-        database.close()
+        database = _open_existing(path, config, mode, read_only=True)
+    seq = _verify_and_close(database, path)
     if seq < synced_seq:
         wal_names = ", ".join(wal.name for wal in list_wals(path)) or "none"
         reason = detail or (
@@ -375,8 +361,13 @@ def _verify_families(database: Rdict, path: Path, seq: int) -> None:
     check_families(family_seqs, seq, read_current(path))
 
 
-def _verify_blob_files(database: Rdict, path: Path) -> None:
-    verify_blob_files(database.get_column_family(FAMILY_NAMES[ColumnFamily.DATA]), path)
+def _verify_and_close(database: Rdict, path: Path) -> int:
+    """Verify a database that was opened for a trial recovery, close it, and return its last batch."""
+    with contextlib.closing(database):
+        seq = _read_last_seq(database, path) or 0
+        _verify_families(database, path, seq)
+        verify_blob_files(database.get_column_family(FAMILY_NAMES[ColumnFamily.DATA]), path)
+        return seq
 
 
 def _to_open_error(path: Path, error: Exception) -> StorageError:

@@ -43,11 +43,8 @@ class ReadOnlyStore(RocksReader):
         """
         directory = DataDir.open(path)
         try:
-            synced_file = SyncedBatchFile.open(directory.synced_batch, directory.db)
-            try:
+            with contextlib.closing(SyncedBatchFile.open(directory.synced_batch, directory.db)) as synced_file:
                 return cls(directory, open_read_only(directory.db, _CONFIG, synced_file.expected_seq))
-            finally:
-                synced_file.close()
         except OSError as error:
             directory.close()
             raise StorageError(f"cannot use the data directory {path}: {error}. {io_errors.ACCESS_ADVICE}") from error
