@@ -367,11 +367,7 @@ class LocalStreamService:
         if isinstance(at, OffsetSentinel):
             return SeekResult(ref, meta, meta.tail_offset if at is OffsetSentinel.NOW else meta.head_offset, bounds)
         status = await self.inherited.classify_offset(ref, meta, at)
-        if status is read.OffsetStatus.INSIDE_APPEND:
-            return BadOffset()
-        if status is read.OffsetStatus.GONE:
-            return OffsetGone(meta.head_offset)
-        return SeekResult(ref, meta, at, bounds)
+        return _reject_start(meta, status) or SeekResult(ref, meta, at, bounds)
 
     async def _mark_inherited_cr(self, meta: StreamMeta, page: Page) -> Page:
         """Return the page with ``after_cr`` set if it completes a CRLF whose CR is on another shard."""
@@ -410,11 +406,7 @@ class LocalStreamService:
         start = meta.head_offset if at is OffsetSentinel.START else at
         assert isinstance(start, Offset)
         status = read.classify_offset(self._view, ref, meta, start)
-        if status is read.OffsetStatus.INSIDE_APPEND:
-            return BadOffset()
-        if status is read.OffsetStatus.GONE:
-            return OffsetGone(meta.head_offset)
-        return self._read_range(ref, meta, start, bounds)
+        return _reject_start(meta, status) or self._read_range(ref, meta, start, bounds)
 
     def _read_range(
         self,
@@ -559,6 +551,13 @@ class LocalStreamService:
         if at.position <= max(meta.head, meta.remote_upto) or not _is_text(meta):
             return False
         return next(read.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
+
+
+def _reject_start(meta: StreamMeta, status: read.OffsetStatus) -> BadOffset | OffsetGone | None:
+    """Return the rejection if a read cannot start at an offset with this status."""
+    if status is read.OffsetStatus.INSIDE_APPEND:
+        return BadOffset()
+    return OffsetGone(meta.head_offset) if status is read.OffsetStatus.GONE else None
 
 
 def _is_text(meta: StreamMeta) -> bool:

@@ -24,6 +24,7 @@ from durable_streams_cluster.service.scan import (
     OperationAborted,
     StreamScanner,
     is_stored_data_unchanged,
+    run_slices,
     scan_appends,
 )
 from durable_streams_cluster.storage.stream_reader import StreamReader
@@ -175,14 +176,10 @@ class StateCompactor:
     async def _find_age_cutoff(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
         """Return the end position of the appends that were stored before ``before_ms``. It may be the tail."""
         search = retention.trim_position_by_age(self._view, ref, meta, before_ms)
-        while True:
-            if not is_stored_data_unchanged(self._view, ref, meta):
-                raise OperationAborted("stream was deleted or trimmed")
-            try:
-                next(search)
-            except StopIteration as stop:
-                return int(stop.value)
-            await asyncio.sleep(0)
+        position = await run_slices(search, lambda: is_stored_data_unchanged(self._view, ref, meta))
+        if position is None:
+            raise OperationAborted("stream was deleted or trimmed")
+        return position
 
     async def _compact(self, path: str, ref: StreamRef, meta: StreamMeta, min_bytes: int, before_ms: int) -> None:
         """Compact a stream if at least ``min_bytes`` of its uncompacted data were stored before ``before_ms``."""
