@@ -85,12 +85,13 @@ class DataDir:
             CorruptData: The ``format`` file is corrupt, or is missing although the directory holds data.
         """
         directory = cls.lock(path)
+        if (directory.path / RESTORE_DIR).exists():
+            directory.close()
+            raise StorageError(
+                f"a restore into {directory.path} was interrupted. Next step: run the same durable-streams admin "
+                f"restore command again, or remove the subdirectory {RESTORE_DIR}"
+            )
         try:
-            if (directory.path / RESTORE_DIR).exists():
-                raise StorageError(
-                    f"a restore into {directory.path} was interrupted. Next step: run the same durable-streams admin "
-                    f"restore command again, or remove the subdirectory {RESTORE_DIR}"
-                )
             if directory.checkpoint.exists():  # Left by a process that exited during a backup.
                 shutil.rmtree(directory.checkpoint)
             directory._check_format()

@@ -102,6 +102,12 @@ def _checksum_line(text: bytes) -> bytes:
     return b"%08x\n" % zlib.crc32(text)
 
 
+def _verify_checksum(text: bytes, checksum: bytes) -> None:
+    """Raise ``ValueError`` if the checksum line is present and does not match ``text``."""
+    if checksum and checksum != _checksum_line(text):
+        raise ValueError("checksum mismatch")
+
+
 class IdentityFile:
     """The ``identity`` file of a data directory."""
 
@@ -124,8 +130,7 @@ class IdentityFile:
         text, _, checksum = content.partition(b"\n")
         try:
             identity = _decode(text)
-            if checksum and checksum != _checksum_line(text):
-                raise ValueError("checksum mismatch")
+            _verify_checksum(text, checksum)
         except (ValueError, RecursionError) as error:
             raise CorruptData(
                 f"{self._path} is corrupt: {error}. Nothing was changed. Next step: restore the file or, in a cluster, "

@@ -23,7 +23,7 @@ class ProposalSpy:
         world.driver.group.propose = self.propose  # type: ignore[method-assign]
 
     def propose(self, command: Command) -> WriteFuture:
-        future = self._propose(command, size)
+        future = self._propose(command)
         self.proposed, self.in_flight = self.proposed + 1, self.in_flight + 1
         self.peak = max(self.peak, self.in_flight)
         future.add_done_callback(self._on_done)
