@@ -16,6 +16,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, StorageError, StorageFull
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
+from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.features.state import compactor
 from durable_streams_cluster.features.state.materialize import MaterializedRows
 from durable_streams_cluster.features.state.wiring import validate_events
@@ -233,7 +234,7 @@ async def test_interference_aborts_compaction(
         expected, _ = await read(world)
         propose, proposals = world.driver.group.propose, list[Any]()
 
-        def propose_with_interference(command: Any, size: int) -> Any:
+        def propose_with_interference(command: Any, size: int = COMMAND_OVERHEAD_BYTES) -> Any:
             proposals.append(command)
             if len(proposals) == 3:
                 match interference:
@@ -267,7 +268,7 @@ async def test_retries_proposal_when_overloaded(monkeypatch: pytest.MonkeyPatch)
         await fill(world)
         propose, rejections_left = world.driver.group.propose, [3]
 
-        def propose_when_overloaded(command: Any, size: int) -> Any:
+        def propose_when_overloaded(command: Any, size: int = COMMAND_OVERHEAD_BYTES) -> Any:
             if rejections_left[0]:
                 rejections_left[0] -= 1
                 raise Overloaded("too many writes in flight")
