@@ -1,8 +1,8 @@
 """The ``Follow`` RPC, which multiplexes a client's live reads on one call.
 
 Each read has a ``LiveCursor``, which pushes new pages at the tail into the call's next message. When the cursor becomes
-stale, the read waits in one of the call's two lanes for a read from the store. One lane serves the reads at the tail,
-and the other those that are catching up. Each has its own limit on unsent bytes, so neither can starve the other.
+stale, the read waits in one of the call's two queues for a read from the store. One queue serves the reads at the
+tail, and the other those that are catching up. Each has its own limit on unsent bytes, so neither can starve the other.
 
 A read that has used up its credit holds no data. It continues from its offset when the client returns credit.
 """
@@ -33,8 +33,8 @@ MAX_READS_PER_NODE = 20_000
 MAX_ANONYMOUS_READS = 500
 """Maximum number of reads of all callers without credentials. Beyond it, each of their calls can still have one."""
 DEFAULT_WINDOW_BYTES = MIB
-MAX_LANE_BYTES = MIB
-"""A lane adds no page while this many of its bytes are unsent."""
+MAX_QUEUE_BYTES = MIB
+"""A queue adds no page while this many of its bytes are unsent."""
 MAX_MESSAGE_BYTES = MIB
 """Maximum cost of the responses in one message. A larger page is sent alone."""
 RESPONSE_OVERHEAD_BYTES, APPEND_OVERHEAD_BYTES = 512, 32
@@ -42,11 +42,11 @@ RESPONSE_OVERHEAD_BYTES, APPEND_OVERHEAD_BYTES = 512, 32
 YIELD_INTERVAL = 100
 """Number of requests, or of reads from the store, after which a call yields to the event loop."""
 FLUSH_TIMEOUT_S = GRACE_PERIOD_S - RECONNECT_JITTER_S
-"""Time for which a call that has ended still sends queued messages. It keeps revocation within its deadline."""
+"""Time for which a call that has ended still sends buffered messages. It keeps revocation within its deadline."""
 PRESSURE_POLL_S = 1.0
 """Interval between checks for memory pressure while a send is blocked."""
-LANE_STALL_S = 0.1
-"""Timeout after which a new worker takes over a lane whose read is blocked, for example by a shard that is down."""
+QUEUE_STALL_S = 0.1
+"""Timeout after which a new worker takes over a queue whose read is blocked, for example by a shard that is down."""
 READER_MODE = "follow"
 """The key of these reads in ``Metrics.live_readers``."""
 
@@ -149,7 +149,7 @@ class _Read:
         read_id: int,
         start: pb.FollowStart,
         streams: StreamService,
-        lane: "_Lane",
+        queue: "_ReadQueue",
         on_stale: Callable[["_Read"], None],
     ) -> None:
         self.id = read_id
@@ -157,16 +157,16 @@ class _Read:
         self.cursor = LiveCursor(streams, start.path, position, limit, lambda: on_stale(self))
         self.max_bytes = start.max_bytes
         self.window_bytes = self.credit_bytes = start.window_bytes or DEFAULT_WINDOW_BYTES
-        self.lane = lane
+        self.queue = queue
         self.is_scheduled = False
-        """Whether the read is waiting in its lane, or its lane is reading for it."""
+        """Whether the read is waiting in its queue, or its queue is reading for it."""
         self.renewal: asyncio.Task[None] | None = None
         self.counted: AbstractContextManager[None]
         """The open ``count_read`` context. An ``ExitStack`` would add about 1 KiB to every idle read."""
 
 
-class _Lane:
-    """A queue of reads that take turns to read one page from the store."""
+class _ReadQueue:
+    """The reads that take turns to read one page from the store."""
 
     def __init__(self) -> None:
         self.reads: OrderedDict[_Read, None] = OrderedDict()
@@ -174,9 +174,9 @@ class _Lane:
         self.worker: asyncio.Task[None] | None = None
         """The task that serves the queue."""
         self.unsent_bytes = 0
-        """The cost of the lane's responses that are queued or being sent."""
+        """The cost of the queue's responses that are buffered or being sent."""
         self.sent_bytes = 0
-        """The total cost of the lane's responses that have been sent."""
+        """The total cost of the queue's responses that have been sent."""
 
 
 class _Message:
@@ -185,7 +185,7 @@ class _Message:
     def __init__(self) -> None:
         self.batch = pb.FollowResponseBatch()
         self.size = 0
-        self.lane_bytes: dict[_Lane, int] = {}
+        self.queue_bytes: dict[_ReadQueue, int] = {}
 
 
 class FollowCall:
@@ -201,12 +201,12 @@ class FollowCall:
         self._caller = caller
         self._authorize = authorize
         self._reads: dict[int, _Read] = {}
-        self._live_lane, self._catch_up_lane = _Lane(), _Lane()
+        self._live_queue, self._catch_up_queue = _ReadQueue(), _ReadQueue()
         self._messages: deque[_Message] = deque()
-        """The unsent messages. Both lanes share them, so a read's responses stay in order when it changes lanes."""
+        """The unsent messages. Both queues share them, so a read's responses stay in order if it changes queues."""
         self._tasks = asyncio.TaskGroup()
         self._workers: set[asyncio.Task[None]] = set()
-        """The workers of the lanes, including the replaced ones that still wait for a page."""
+        """The workers of the queues, including the replaced ones that still wait for a page."""
         self._state_changed = asyncio.Event()
         """Set when there is something to send or the call may be complete."""
         self._message_sent = asyncio.Event()
@@ -221,7 +221,7 @@ class FollowCall:
         return [read.cursor.path for read in self._reads.values()]
 
     def end(self, error: BadRequest | ClusterError | None = None) -> None:
-        """Stop all reads now, and fail the call after its queued messages. By default, the client may resume."""
+        """Stop all reads now, and fail the call after its buffered messages. By default, the client may resume."""
         if self._error is None:
             self._error = error or _resume_elsewhere()
             self._flush_deadline_s = asyncio.get_running_loop().time() + FLUSH_TIMEOUT_S
@@ -245,8 +245,8 @@ class FollowCall:
         self._registry.calls[self] = self._caller.peer
         async with self._tasks:
             receiver = self._tasks.create_task(self._receive_loop(receive))
-            self._start_worker(self._live_lane)
-            self._start_worker(self._catch_up_lane)
+            self._start_worker(self._live_queue)
+            self._start_worker(self._catch_up_queue)
             try:
                 await self._send_loop(send)
             except ClusterError as error:
@@ -300,23 +300,23 @@ class FollowCall:
             principal = await self._caller.admit(partial(self._authorize, start))
             if self._error is not None:
                 return
-            read = _Read(read_id, start, self._streams, self._catch_up_lane, self._schedule)
+            read = _Read(read_id, start, self._streams, self._catch_up_queue, self._schedule)
             read.counted = self._registry.count_read(principal, len(self._reads))
             read.counted.__enter__()
         except (BadRequest, ClusterError) as error:
             encoded = encode_bad_request(error) if isinstance(error, BadRequest) else encode_cluster_error(error)
-            self._queue_error(read_id, encoded)
+            self._buffer_error(read_id, encoded)
         else:
             self._reads[read_id] = read
             read.cursor.__enter__()
             read.renewal = self._tasks.create_task(self._renew_loop(read))
-        # Errors are queued even if the lane is full. Bound them by not starting further reads.
-        while self._live_lane.unsent_bytes >= 2 * MAX_LANE_BYTES:
+        # Errors are buffered even if the queue is full. Bound them by not starting further reads.
+        while self._live_queue.unsent_bytes >= 2 * MAX_QUEUE_BYTES:
             await self._wait_for_send()
 
     def _close(self, read: _Read) -> None:
         del self._reads[read.id]
-        read.lane.reads.pop(read, None)
+        read.queue.reads.pop(read, None)
         read.cursor.__exit__()
         read.counted.__exit__(None, None, None)
         if read.renewal is not None:
@@ -326,7 +326,7 @@ class FollowCall:
 
     def _fail(self, read: _Read, error: pb.Error) -> None:
         if not read.cursor.is_cancelled:
-            self._queue_error(read.id, error)
+            self._buffer_error(read.id, error)
             self._close(read)
 
     # ----------------------------------------------------------------------------------------------------------- pages
@@ -334,83 +334,84 @@ class FollowCall:
     async def _renew_loop(self, read: _Read) -> None:
         """Look up the stream before the first page, and again whenever its TTL must be renewed.
 
-        A lookup may wait for the leader, so it runs outside the lanes. It reads no data, so any number can run at once.
+        A lookup may wait for the leader, so it runs outside the queues. It reads no data, so any number can run at
+        once.
         """
         cursor, is_first = read.cursor, True
         while (tail := await self._await_page(read, cursor.renew())) is not None:
             if is_first and cursor.position == tail.next:
-                read.lane = self._live_lane
+                read.queue = self._live_queue
             is_first = False
             cursor.mark_stale()
             await asyncio.sleep(cursor.renewal_delay_s)
 
     def _try_push(self, read: _Read, page: Page) -> bool:
-        size, unsent_bytes = page.next.position - page.start.position, self._live_lane.unsent_bytes
+        size, unsent_bytes = page.next.position - page.start.position, self._live_queue.unsent_bytes
         if read.credit_bytes <= 0 or 0 < read.max_bytes < size:
             return False
-        if unsent_bytes >= MAX_LANE_BYTES or not self._budget.can_send(unsent_bytes + size):
+        if unsent_bytes >= MAX_QUEUE_BYTES or not self._budget.can_send(unsent_bytes + size):
             return False
-        self._queue_page(read, page, self._live_lane)
+        self._buffer_page(read, page, self._live_queue)
         return True
 
     def _schedule(self, read: _Read) -> None:
-        """Queue the read in its lane, unless it must first get credit or look up its stream."""
+        """Add the read to its queue, unless it must first get credit or look up its stream."""
         if read.is_scheduled or not read.cursor.stream_id:
             return
         if read.credit_bytes <= 0:
-            read.lane = self._catch_up_lane
+            read.queue = self._catch_up_queue
             return
         read.is_scheduled = True
-        read.lane.reads[read] = None
-        read.lane.has_reads.set()
+        read.queue.reads[read] = None
+        read.queue.has_reads.set()
 
-    def _start_worker(self, lane: _Lane) -> None:
+    def _start_worker(self, queue: _ReadQueue) -> None:
         if self._error is None:
-            lane.worker = self._tasks.create_task(self._read_loop(lane))
-            self._workers.add(lane.worker)
-            lane.worker.add_done_callback(self._workers.discard)
+            queue.worker = self._tasks.create_task(self._read_loop(queue))
+            self._workers.add(queue.worker)
+            queue.worker.add_done_callback(self._workers.discard)
 
-    async def _read_loop(self, lane: _Lane) -> None:
-        """Serve a lane until a read stalls. Another worker then takes over, and this one only finishes that read."""
+    async def _read_loop(self, queue: _ReadQueue) -> None:
+        """Serve a queue until a read stalls. Another worker then takes over, and this one only finishes that read."""
         loop, worker = asyncio.get_running_loop(), asyncio.current_task()
         while True:
-            await lane.has_reads.wait()
+            await queue.has_reads.wait()
             for _ in range(YIELD_INTERVAL):
-                await self._wait_for_capacity(lane)
-                if not lane.reads:
-                    lane.has_reads.clear()
+                await self._wait_for_capacity(queue)
+                if not queue.reads:
+                    queue.has_reads.clear()
                     break
-                takeover = loop.call_later(LANE_STALL_S, self._start_worker, lane)
+                takeover = loop.call_later(QUEUE_STALL_S, self._start_worker, queue)
                 try:
-                    await self._read_next_page(lane.reads.popitem(last=False)[0], lane)
+                    await self._read_next_page(queue.reads.popitem(last=False)[0], queue)
                 finally:
                     takeover.cancel()
-                if lane.worker is not worker:
+                if queue.worker is not worker:
                     return
             else:
                 await asyncio.sleep(0)
 
-    async def _wait_for_capacity(self, lane: _Lane) -> None:
-        """If the lane is full, wait until its responses are sent. Later pushes do not prolong the wait."""
-        if lane.unsent_bytes > (0 if self._budget.is_under_pressure else MAX_LANE_BYTES):
-            target_bytes = lane.sent_bytes + lane.unsent_bytes
-            while lane.sent_bytes < target_bytes:
+    async def _wait_for_capacity(self, queue: _ReadQueue) -> None:
+        """If the queue is full, wait until its responses are sent. Later pushes do not prolong the wait."""
+        if queue.unsent_bytes > (0 if self._budget.is_under_pressure else MAX_QUEUE_BYTES):
+            target_bytes = queue.sent_bytes + queue.unsent_bytes
+            while queue.sent_bytes < target_bytes:
                 await self._wait_for_send()
 
-    async def _read_next_page(self, read: _Read, lane: _Lane) -> None:
+    async def _read_next_page(self, read: _Read, queue: _ReadQueue) -> None:
         cursor, max_bytes = read.cursor, self._budget.capped_page_bytes(read.max_bytes)
         page = await self._await_page(read, cursor.read(max_bytes, may_renew=False))
         if page is None:
             return
-        if lane.unsent_bytes > MAX_LANE_BYTES and lane.worker is not asyncio.current_task():
-            # Other reads have filled the lane during the stall. Drop the page, and read it again in turn.
+        if queue.unsent_bytes > MAX_QUEUE_BYTES and queue.worker is not asyncio.current_task():
+            # Other reads have filled the queue during the stall. Drop the page, and read it again in turn.
             read.is_scheduled = False
             self._schedule(read)
             return
         if cursor.advance(page):
-            self._queue_page(read, page, lane)
+            self._buffer_page(read, page, queue)
         read.is_scheduled = False
-        read.lane = self._live_lane if page.up_to_date else self._catch_up_lane
+        read.queue = self._live_queue if page.up_to_date else self._catch_up_queue
         if self._registry.is_draining:
             self._fail(read, encode_cluster_error(_resume_elsewhere()))
         elif not (cursor.is_cancelled or cursor.park(partial(self._try_push, read))):
@@ -430,31 +431,31 @@ class FollowCall:
 
     # ------------------------------------------------------------------------------------------------------- responses
 
-    def _queue_page(self, read: _Read, page: Page, lane: _Lane) -> None:
+    def _buffer_page(self, read: _Read, page: Page, queue: _ReadQueue) -> None:
         size = appends = 0
         for record in page.records:
             size += len(record.body)
             appends += len(record.boundaries) + 1
         cost = RESPONSE_OVERHEAD_BYTES + size + APPEND_OVERHEAD_BYTES * appends
         self._metrics.read_bytes += size
-        self._reserve(cost, lane).responses.add(read_id=read.id, page=encode_page_fields(page), cost_bytes=cost)
+        self._reserve(cost, queue).responses.add(read_id=read.id, page=encode_page_fields(page), cost_bytes=cost)
         read.credit_bytes -= cost
         if page.closed:
             self._close(read)
 
-    def _queue_error(self, read_id: int, error: pb.Error) -> None:
-        batch = self._reserve(RESPONSE_OVERHEAD_BYTES + error.ByteSize(), self._live_lane)
+    def _buffer_error(self, read_id: int, error: pb.Error) -> None:
+        batch = self._reserve(RESPONSE_OVERHEAD_BYTES + error.ByteSize(), self._live_queue)
         batch.responses.add(read_id=read_id, error=error)
 
-    def _reserve(self, cost: int, lane: _Lane) -> pb.FollowResponseBatch:
-        """Charge a response to its lane and to the response budget, and return the batch to add it to."""
+    def _reserve(self, cost: int, queue: _ReadQueue) -> pb.FollowResponseBatch:
+        """Charge a response to its queue and to the response budget, and return the batch to add it to."""
         if not self._messages or self._messages[-1].size + cost > MAX_MESSAGE_BYTES:
             self._messages.append(_Message())
             self._state_changed.set()
         message = self._messages[-1]
         message.size += cost
-        message.lane_bytes[lane] = message.lane_bytes.get(lane, 0) + cost
-        lane.unsent_bytes += cost
+        message.queue_bytes[queue] = message.queue_bytes.get(queue, 0) + cost
+        queue.unsent_bytes += cost
         self._budget.unsent_bytes += cost
         return message.batch
 
@@ -472,9 +473,9 @@ class FollowCall:
         self._budget.unsent_bytes -= message.size  # From here on, ``send_with_timeout`` charges it.
         if not await self._registry.send_with_timeout(message.size, send(message.batch)):
             raise ShuttingDown("the client is reading too slowly; resume from the last offset")
-        for lane, size in message.lane_bytes.items():
-            lane.unsent_bytes -= size
-            lane.sent_bytes += size
+        for queue, size in message.queue_bytes.items():
+            queue.unsent_bytes -= size
+            queue.sent_bytes += size
         self._message_sent.set()
 
     async def _wait_for_send(self) -> None:

@@ -165,7 +165,7 @@ async def test_blocked_call_buffers_bounded_data_and_loses_none() -> None:
         bodies = [bytes([number]) * 20 * KIB for number in range(20)]
         for body in bodies:
             await call.append("s", body)
-        assert call.world.app.budget.unsent_bytes < 2 * follow.MAX_LANE_BYTES
+        assert call.world.app.budget.unsent_bytes < 2 * follow.MAX_QUEUE_BYTES
         call.send_delay_s = 0
         await asyncio.sleep(6)
         assert {call.data(read_id) for read_id in range(20)} == {b"".join(bodies)}
@@ -175,7 +175,7 @@ async def test_blocked_call_buffers_bounded_errors() -> None:
     async with follow_call() as call:
         call.send_delay_s = 5
         await call.send(*[start_request(path="")] * 8000)
-        assert MIB < call.world.app.budget.unsent_bytes < 3 * follow.MAX_LANE_BYTES
+        assert MIB < call.world.app.budget.unsent_bytes < 3 * follow.MAX_QUEUE_BYTES
 
 
 async def test_blocked_call_sends_nothing_new_after_policy_change() -> None:
