@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import MAX_FINAL_MESSAGE_BYTES, MAX_LEASE_MS, MIN_LEASE_MS
 from durable_streams_cluster.grpc_api import codec as wire
-from durable_streams_cluster.grpc_api.errors import encode_bad_request
+from durable_streams_cluster.grpc_api.errors import encode_error
 from durable_streams_cluster.grpc_api.fields import decode_request
 from durable_streams_cluster.streams.commands import Append, RenewLease, ReplaceMetadata, WriteCommand
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -31,7 +31,7 @@ def check_write_batch(data: bytes) -> None:
         try:
             _check_request(request)
         except BadRequest as error:
-            error_message = encode_bad_request(error)
+            error_message = encode_error(error)
             assert error_message.code
             assert error_message.message
 

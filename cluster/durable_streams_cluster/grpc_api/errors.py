@@ -92,13 +92,23 @@ class RpcFailure(Exception):
         self.error = error
 
 
-def encode_bad_request(error: BadRequest) -> Error:
-    """Convert a validation failure to an ``Error``."""
-    code = _BAD_REQUEST_CODES.get(error.code, Error.BAD_REQUEST)
-    return Error(code=code, message=f"{error.field} {error.rule}", field=error.field)
+RequestError = RpcFailure | BadRequest | ClusterError
+"""An exception that is reported to the client. Any other exception is a bug."""
 
 
-def encode_cluster_error(error: ClusterError) -> Error:
+def encode_error(error: RequestError) -> Error:
+    """Convert an exception to an ``Error``."""
+    match error:
+        case RpcFailure():
+            return error.error
+        case BadRequest():
+            code = _BAD_REQUEST_CODES.get(error.code, Error.BAD_REQUEST)
+            return Error(code=code, message=f"{error.field} {error.rule}", field=error.field)
+        case ClusterError():
+            return _encode_cluster_error(error)
+
+
+def _encode_cluster_error(error: ClusterError) -> Error:
     """Convert a cluster error to an ``Error`` with its retry hints."""
     code: Error.Code.ValueType = Error.UNAVAILABLE
     retry_after_s = 1

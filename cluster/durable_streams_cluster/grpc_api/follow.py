@@ -23,7 +23,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded, Shut
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
-from durable_streams_cluster.grpc_api.errors import encode_bad_request, encode_cluster_error, encode_read_rejection
+from durable_streams_cluster.grpc_api.errors import encode_error, encode_read_rejection
 from durable_streams_cluster.grpc_api.fields import check_fields
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -304,8 +304,7 @@ class FollowCall:
             read.counted = self._registry.count_read(principal, len(self._reads))
             read.counted.__enter__()
         except (BadRequest, ClusterError) as error:
-            encoded = encode_bad_request(error) if isinstance(error, BadRequest) else encode_cluster_error(error)
-            self._buffer_error(read_id, encoded)
+            self._buffer_error(read_id, encode_error(error))
         else:
             self._reads[read_id] = read
             read.cursor.__enter__()
@@ -413,7 +412,7 @@ class FollowCall:
         read.is_scheduled = False
         read.queue = self._live_queue if page.up_to_date else self._catch_up_queue
         if self._registry.is_draining:
-            self._fail(read, encode_cluster_error(_resume_elsewhere()))
+            self._fail(read, encode_error(_resume_elsewhere()))
         elif not (cursor.is_cancelled or cursor.park(partial(self._try_push, read))):
             self._schedule(read)
 
@@ -425,7 +424,7 @@ class FollowCall:
                 return None if read.cursor.is_cancelled else self._budget.admit(result)
             error = encode_read_rejection(result)
         except ClusterError as reason:
-            error = encode_cluster_error(reason)
+            error = encode_error(reason)
         self._fail(read, error)
         return None
 

@@ -11,12 +11,7 @@ from durable_streams_cluster.auth.principal import Authorize
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.grpc_api.auth import Caller, CallerFactory
 from durable_streams_cluster.grpc_api.disconnect import is_disconnect
-from durable_streams_cluster.grpc_api.errors import (
-    GRPC_STATUS_NAMES,
-    RpcFailure,
-    encode_bad_request,
-    encode_cluster_error,
-)
+from durable_streams_cluster.grpc_api.errors import GRPC_STATUS_NAMES, RpcFailure, encode_error
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -67,7 +62,7 @@ class RpcRunner:
             await caller.admit(authorize, requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat)
             response = await handler(caller)
         except (RpcFailure, BadRequest, ClusterError) as reason:
-            error = _to_error(reason)
+            error = encode_error(reason)
             code = getattr(grpc.StatusCode, GRPC_STATUS_NAMES[error.code])
             await abort(context, error)
         except Exception as reason:
@@ -106,7 +101,7 @@ class RpcRunner:
 
     async def reject(self, method: str, context: Context, reason: BadRequest | ClusterError) -> NoReturn:
         """End and count a call that failed outside :meth:`run`."""
-        error = _to_error(reason)
+        error = encode_error(reason)
         self._metrics.grpc_calls[method, GRPC_STATUS_NAMES[error.code]] += 1
         await abort(context, error)
 
@@ -117,13 +112,3 @@ async def abort(context: Context, error: pb.Error) -> NoReturn:
         error.message = message[:MAX_ERROR_MESSAGE_BYTES].decode(errors="ignore") + "..."
     status = getattr(grpc.StatusCode, GRPC_STATUS_NAMES[error.code])
     await context.abort(status, error.message, ((ERROR_TRAILER, error.SerializeToString()),))
-
-
-def _to_error(reason: RpcFailure | BadRequest | ClusterError) -> pb.Error:
-    match reason:
-        case RpcFailure():
-            return reason.error
-        case BadRequest():
-            return encode_bad_request(reason)
-        case ClusterError():
-            return encode_cluster_error(reason)

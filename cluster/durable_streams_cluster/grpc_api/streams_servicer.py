@@ -11,7 +11,7 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal
 from durable_streams_cluster.grpc_api.codec import EncodedOutcome, WriteOperation, body_size
-from durable_streams_cluster.grpc_api.errors import encode_cluster_error
+from durable_streams_cluster.grpc_api.errors import encode_error
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
@@ -100,7 +100,7 @@ class _StreamsServicer(StreamsServicer):
 
     async def Write(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         if self._handlers.draining:
-            await abort(context, encode_cluster_error(ShuttingDown("this node is shutting down; nothing was stored")))
+            await abort(context, encode_error(ShuttingDown("this node is shutting down; nothing was stored")))
 
         async def write(caller: Caller) -> None:
             # Advertise the limit, because a single oversized message would fail the whole call.

@@ -13,7 +13,7 @@ from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, 
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import WriteOperation, body_size, encode_write_responses
-from durable_streams_cluster.grpc_api.errors import RpcFailure, encode_bad_request, encode_cluster_error
+from durable_streams_cluster.grpc_api.errors import RequestError, RpcFailure, encode_error
 from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, check_fields
 from durable_streams_cluster.grpc_api.write_order import WriteOrder
 from durable_streams_cluster.streams.commands import WriteCommand
@@ -202,13 +202,13 @@ class WriteCall:
         self._order.hold(operation.path, _source(operation), submit)
         return future
 
-    def _encode_rejection(self, error: BadRequest | ClusterError | RpcFailure) -> pb.Error:
+    def _encode_rejection(self, error: RequestError) -> pb.Error:
         """Return the error for a request that was not submitted."""
         if isinstance(error, Unauthenticated) and self._drain_notice_sent is not None:
             # A call keeps the token that it started with. If the call is draining, report a retryable error, because
             # the client may have a newer token for its next call.
-            return encode_cluster_error(Unavailable(f"{error}; retry on a new call"))
-        return _encode_exception(error)
+            return encode_error(Unavailable(f"{error}; retry on a new call"))
+        return encode_error(error)
 
     def _on_result(self, request_id: int, result: WriteResult) -> None:
         self._in_flight -= 1
@@ -260,16 +260,10 @@ def count_append(metrics: Metrics, body_bytes: int, result: WriteResult) -> None
 
 
 def _encode_exception(error: Exception) -> pb.Error:
-    match error:
-        case ClusterError():
-            return encode_cluster_error(error)
-        case BadRequest():
-            return encode_bad_request(error)
-        case RpcFailure():
-            return error.error
-        case _:
-            log.error("write failed unexpectedly", exc_info=error)
-            return encode_cluster_error(OutcomeUnknown("internal error; the write may or may not have been stored"))
+    if isinstance(error, RequestError):
+        return encode_error(error)
+    log.error("write failed unexpectedly", exc_info=error)
+    return encode_error(OutcomeUnknown("internal error; the write may or may not have been stored"))
 
 
 def _get_operation(request: pb.WriteRequest) -> WriteOperation:

@@ -22,12 +22,7 @@ from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
 from durable_streams_cluster.gateway.shards import ShardConnections
 from durable_streams_cluster.gateway.topology import TopologyWatcher
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.errors import (
-    GRPC_STATUS_NAMES,
-    RpcFailure,
-    encode_bad_request,
-    encode_cluster_error,
-)
+from durable_streams_cluster.grpc_api.errors import GRPC_STATUS_NAMES, RpcFailure, encode_error
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend, StreamsHandlers
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
@@ -192,12 +187,8 @@ class FakeStub:
         """Await a handler and convert its exceptions to gRPC errors, like ``RpcRunner.run``."""
         try:
             return await call
-        except RpcFailure as failure:
-            raise to_rpc_error(failure.error) from None
-        except BadRequest as error:
-            raise to_rpc_error(encode_bad_request(error)) from None
-        except ClusterError as error:
-            raise to_rpc_error(encode_cluster_error(error)) from None
+        except (RpcFailure, BadRequest, ClusterError) as error:
+            raise to_rpc_error(encode_error(error)) from None
 
     def abort_calls(self) -> None:
         """Abort all open calls."""

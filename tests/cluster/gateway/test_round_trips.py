@@ -139,14 +139,14 @@ def test_cluster_error_round_trips(error: ClusterError) -> None:
     assert (result.maybe_applied, str(result)) == (error.maybe_applied, str(error))
     assert isinstance(result, errors.OverQuota) == isinstance(error, errors.OverQuota)
     assert responses.from_error(result) == responses.from_error(error)
-    in_sdk = to_sdk_error(grpc_status.encode_cluster_error(error))
+    in_sdk = to_sdk_error(grpc_status.encode_error(error))
     assert (in_sdk.maybe_applied, str(in_sdk)) == (error.maybe_applied, str(error))
     assert getattr(in_sdk, "is_over_quota", False) == isinstance(error, errors.OverQuota)
 
 
 @given(BAD_REQUESTS)
 def test_bad_request_round_trips(error: BadRequest) -> None:
-    result, in_sdk = over_link(error), to_sdk_error(grpc_status.encode_bad_request(error))
+    result, in_sdk = over_link(error), to_sdk_error(grpc_status.encode_error(error))
     assert isinstance(result, BadRequest)
     assert (result.field, result.rule, result.code) == (error.field, error.rule, error.code)
     assert isinstance(in_sdk, BadRequestError)
