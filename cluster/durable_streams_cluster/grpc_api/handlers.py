@@ -1,7 +1,8 @@
 """Handlers of the ``Streams`` RPCs. They apply the same validation and authorization as the HTTP API."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar, cast
@@ -111,10 +112,8 @@ class StreamsHandlers:
         """Whether the node is shutting down and rejects new ``Write`` calls."""
         self._paths = codec.PathValidator(limits)
         self._decode_queue = WorkQueue()
-        self._write_calls: dict[WriteCall, str] = {}
-        """The open ``Write`` calls and their peers."""
-        self._link_calls: dict[LinkCall, str] = {}
-        """The open ``Link`` calls and their peers."""
+        self._calls: dict[WriteCall | LinkCall, str] = {}
+        """The open ``Write`` and ``Link`` calls, and their peers."""
 
     def reauthenticate(self) -> None:
         """End all streaming calls, so that their clients reconnect and authenticate again."""
@@ -145,19 +144,23 @@ class StreamsHandlers:
 
     def end_connection_calls(self, peer: str) -> None:
         """End the ``Write``, ``Follow`` and ``Link`` calls of one connection after their pending replies."""
-        calls: list[tuple[WriteCall | FollowCall | LinkCall, str]] = [
-            *self._link_calls.items(),
-            *self._write_calls.items(),
-            *self.follow_registry.calls.items(),
-        ]
-        for call, call_peer in calls:
+        for call, call_peer in (*self._calls.items(), *self.follow_registry.calls.items()):
             if call_peer == peer:
                 call.end()
 
     def _end_bidirectional_calls(self) -> None:
-        calls: list[WriteCall | LinkCall] = [*self._write_calls, *self._link_calls]
-        for call in calls:
+        for call in tuple(self._calls):
             call.end()
+
+    @contextmanager
+    def _register(self, call: WriteCall | LinkCall, caller: Caller) -> Iterator[None]:
+        """Count the call as open during the block, and end it when the caller's credentials expire."""
+        self._calls[call] = caller.peer
+        try:
+            with caller.on_expiry(call.end):
+                yield
+        finally:
+            del self._calls[call]
 
     def authorize(self, request: StreamRequest, principal: Principal) -> None:
         """Validate the paths of a request, and check the principal's scopes for them."""
@@ -242,14 +245,10 @@ class StreamsHandlers:
         else:
             guard = LinkGuard(shards[shard], self._paths, self._limits, self._metrics)
             call = LinkCall(backend.links, guard, None, read, send)
-        self._link_calls[call] = caller.peer
-        if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.
-            call.end()
-        try:
-            with caller.on_expiry(call.end):
-                await call.run()
-        finally:
-            del self._link_calls[call]
+        with self._register(call, caller):
+            if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.
+                call.end()
+            await call.run()
 
     async def watch_topology(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
         """Send the cluster topology, and send it again whenever it changes."""
@@ -263,12 +262,8 @@ class StreamsHandlers:
     ) -> None:
         """Serve a ``Write`` call. ``read`` returns the next request batch; any other value means end of input."""
         call = WriteCall(self, caller, send, self._write_sampler)
-        self._write_calls[call] = caller.peer
-        try:
-            with caller.on_expiry(call.end):
-                await call.run(read)
-        finally:
-            del self._write_calls[call]
+        with self._register(call, caller):
+            await call.run(read)
 
     # -------------------------------------------------------------------------------------------------------- commands
 

@@ -41,8 +41,8 @@ async def test_huge_batch_is_throttled_by_slow_reader() -> None:
 
 
 async def wait_for_write_call(node: GrpcNode) -> Any:
-    await wait_until(lambda: len(node.handlers._write_calls) == 1)
-    return node.handlers._write_calls
+    await wait_until(lambda: len(node.handlers._calls) == 1)
+    return node.handlers._calls
 
 
 async def test_applies_requests_in_order() -> None:
