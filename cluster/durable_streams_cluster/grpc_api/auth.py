@@ -121,32 +121,24 @@ class Caller:
                 timer.cancel()
 
 
-class CallerFactory:
-    """Factory that reads a call's credentials into a :class:`Caller`."""
-
-    def __init__(self, authenticator: Authenticator | None, clock: Clock) -> None:
-        """Pass None as ``authenticator`` only if authentication is disabled."""
-        self._authenticator = authenticator
-        self._clock = clock
-
-    def from_context(self, context: ServicerContext[Any, Any]) -> Caller:
-        """Return the caller of an RPC, not yet authenticated. Raises BadRequest if its credentials are malformed."""
-        if self._authenticator is None:
-            return Caller(None, self._clock, Credentials())
-        return Caller(self._authenticator, self._clock, _read_credentials(context), context.peer())
+def read_metadata(context: ServicerContext[Any, Any], key: str) -> str | None:
+    """Return a value of the call's request metadata, or None if the client has not sent it."""
+    value = dict(context.invocation_metadata() or ()).get(key)
+    return None if value is None else str(value)
 
 
-def _read_credentials(context: ServicerContext[Any, Any]) -> Credentials:
+def read_credentials(context: ServicerContext[Any, Any]) -> Credentials:
+    """Return the credentials of a call. Raises BadRequest if they are malformed."""
     auth_context = context.auth_context()
     names = tuple(
         value.decode("utf-8", "replace")
         for name in _CERTIFICATE_NAME_PROPERTIES
         for value in auth_context.get(name, ())
     )
-    header = dict(context.invocation_metadata() or ()).get(AUTHORIZATION)
+    header = read_metadata(context, AUTHORIZATION)
     if header is None:
         return Credentials(None, names)
-    scheme, _, token = str(header).partition(" ")
+    scheme, _, token = header.partition(" ")
     if scheme.lower() != "bearer":
         raise BadRequest(AUTHORIZATION, "must have the form 'Bearer <token>'")
     return Credentials(token.strip(), names)

@@ -20,7 +20,6 @@ from google.protobuf.message_factory import GetMessageClass
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits
-from durable_streams_cluster.grpc_api.auth import CallerFactory
 from durable_streams_cluster.grpc_api.fields import decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
 from durable_streams_cluster.grpc_api.relay import GrpcRelay, RelayedConnection
@@ -47,8 +46,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
 
     Args:
         limits: The limits.
-        callers: Reads the credentials of a call.
-        runner: Reports the calls that are rejected here.
+        runner: Reads the credentials of a call, and reports the calls that are rejected here.
         relay: None if authentication is disabled.
         large_methods: The methods whose responses may be large. The interceptor writes these responses itself, which
             costs one extra packet.
@@ -59,14 +57,12 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         self,
         limits: GrpcLimits,
         *,
-        callers: CallerFactory,
         runner: RpcRunner,
         relay: GrpcRelay | None,
         large_methods: Collection[str],
         send_with_timeout: Callable[[int, Awaitable[None]], Awaitable[bool]],
     ) -> None:
         self._limits = limits
-        self._callers = callers
         self._runner = runner
         self._relay = relay
         self._large_methods = large_methods
@@ -123,7 +119,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
     async def _authenticate(self, method: "_Method", context: Context) -> bool:
         """Return whether the call has valid credentials. Unless the method is public, raise if it has no principal."""
         try:
-            return not (await self._callers.from_context(context).authenticate()).is_anonymous
+            return not (await self._runner.read_caller(context).authenticate()).is_anonymous
         except (BadRequest, ClusterError):
             if method.is_public:
                 return False

@@ -7,9 +7,11 @@ import grpc
 from grpc.aio import ServicerContext
 
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth.authenticator import Authenticator, Credentials
 from durable_streams_cluster.auth.principal import Authorize
+from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
-from durable_streams_cluster.grpc_api.auth import Caller, CallerFactory
+from durable_streams_cluster.grpc_api.auth import Caller, read_credentials
 from durable_streams_cluster.grpc_api.disconnect import is_disconnect
 from durable_streams_cluster.grpc_api.errors import GRPC_STATUS_NAMES, RpcFailure, encode_error
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -27,9 +29,17 @@ Context = ServicerContext[Any, Any]
 class RpcRunner:
     """Runner of RPC handlers. It admits each call, converts errors to gRPC statuses and counts the results."""
 
-    def __init__(self, callers: CallerFactory, metrics: Metrics) -> None:
-        self._callers = callers
+    def __init__(self, authenticator: Authenticator | None, clock: Clock, metrics: Metrics) -> None:
+        """Pass None as ``authenticator`` only if authentication is disabled."""
+        self._authenticator = authenticator
+        self._clock = clock
         self._metrics = metrics
+
+    def read_caller(self, context: Context) -> Caller:
+        """Return the caller of an RPC, not yet authenticated. Raises BadRequest if its credentials are malformed."""
+        if self._authenticator is None:
+            return Caller(None, self._clock, Credentials())
+        return Caller(self._authenticator, self._clock, read_credentials(context), context.peer())
 
     async def run(
         self,
@@ -58,7 +68,7 @@ class RpcRunner:
         metrics = self._metrics
         code, started_ns = grpc.StatusCode.CANCELLED, metrics.monotonic_ns()
         try:
-            caller = self._callers.from_context(context)
+            caller = self.read_caller(context)
             await caller.admit(authorize, requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat)
             response = await handler(caller)
         except (RpcFailure, BadRequest, ClusterError) as reason:

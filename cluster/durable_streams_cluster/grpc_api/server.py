@@ -25,7 +25,6 @@ from durable_streams_cluster.grpc_api.admin_servicer import (
     add_admin_service,
     add_gateway_methods,
 )
-from durable_streams_cluster.grpc_api.auth import CallerFactory
 from durable_streams_cluster.grpc_api.disconnect import DisconnectInterceptor
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers, add_feature_service
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
@@ -213,8 +212,7 @@ class GrpcServer:
         self._shared_address = shared_address
         self._sleep = sleep
         self._supervisor = Supervisor(metrics)
-        self._callers = CallerFactory(authenticator, SystemClock())
-        self._runner = RpcRunner(self._callers, metrics)
+        self._runner = RpcRunner(authenticator, SystemClock(), metrics)
         self._relay = None if authenticator is None else GrpcRelay(limits, streams.end_connection_calls)
         if authenticator is not None:
             authenticator.on_change.append(streams.reauthenticate)
@@ -234,7 +232,6 @@ class GrpcServer:
         }
         call_limits = LimitsInterceptor(
             self._limits,
-            callers=self._callers,
             runner=self._runner,
             relay=self._relay,
             large_methods=large_methods,

@@ -9,7 +9,7 @@ import grpc
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ShuttingDown
-from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal
+from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal, read_metadata
 from durable_streams_cluster.grpc_api.codec import EncodedOutcome, WriteOperation, body_size
 from durable_streams_cluster.grpc_api.errors import encode_error
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
@@ -92,8 +92,7 @@ class _StreamsServicer(StreamsServicer):
             await context.send_initial_metadata(((DEPLOYMENT_KEY, deployment),))
 
         async def link(caller: Caller) -> None:
-            is_control_link = dict(context.invocation_metadata() or ()).get(SHARD_KEY) == str(ANY_SHARD)
-            shard = ANY_SHARD if is_control_link else requested_shard(context)
+            shard = ANY_SHARD if read_metadata(context, SHARD_KEY) == str(ANY_SHARD) else requested_shard(context)
             await self._handlers.link(caller, shard, accept, context.read, context.write)
 
         await self._runner.run_streaming("Link", context, Principal.check_link, link)
@@ -118,7 +117,7 @@ class _StreamsServicer(StreamsServicer):
 
     async def _execute(self, method: str, request: WriteOperation, context: Context) -> EncodedOutcome:
         is_traced = self._handlers.span_factory is not None
-        traceparent = str(dict(context.invocation_metadata() or ()).get(TRACEPARENT_KEY, "")) if is_traced else ""
+        traceparent = (read_metadata(context, TRACEPARENT_KEY) or "") if is_traced else ""
         return await self._run(
             method,
             request,
@@ -146,7 +145,7 @@ class _StreamsServicer(StreamsServicer):
 
 def requested_shard(context: Context) -> int:
     """Return the shard number in the metadata of a call. Raises BadRequest."""
-    shard = str(dict(context.invocation_metadata() or ()).get(SHARD_KEY, ""))
+    shard = read_metadata(context, SHARD_KEY) or ""
     if not (shard.isdecimal() and len(shard) <= len(str(MAX_SHARDS))):
         raise BadRequest(SHARD_KEY, "must be a shard number")
     return int(shard)
