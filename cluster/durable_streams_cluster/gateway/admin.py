@@ -17,16 +17,7 @@ from durable_streams_cluster.grpc_api.control_admin import HOLD, RELEASE, STATUS
 from durable_streams_cluster.grpc_api.errors import RpcFailure
 from durable_streams_cluster.grpc_api.link import SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
-from durable_streams_proto.v1.admin_pb2 import (
-    CheckpointRequest,
-    CheckpointResponse,
-    HoldRequest,
-    HoldResponse,
-    ReleaseHoldRequest,
-    ReleaseHoldResponse,
-    StatusRequest,
-    StatusResponse,
-)
+from durable_streams_proto.v1 import admin_pb2 as pb
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from durable_streams_proto.v1.streams_pb2 import Error
 
@@ -46,25 +37,25 @@ class RemoteAdmin:
         self._transport = transport
         self._topology = topology
 
-    async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
+    async def status(self, *, members_only: bool, shard: int | None = None) -> pb.StatusResponse:
         """Return the status that any reachable node reports."""
-        body = StatusRequest(members_only=members_only, shard=shard).SerializeToString()
-        return StatusResponse.FromString(await self._calls.query(STATUS, body, timeout_s=STATUS_TIMEOUT_S))
+        body = pb.StatusRequest(members_only=members_only, shard=shard).SerializeToString()
+        return pb.StatusResponse.FromString(await self._calls.query(STATUS, body, timeout_s=STATUS_TIMEOUT_S))
 
     async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
         """Transfer leadership through any reachable node. The node rejects any other change."""
         body = await self._calls.call(TRANSFER, request.SerializeToString(), timeout_s=CHANGE_TIMEOUT_S)
         return MemberChangeResponse.FromString(body)
 
-    async def hold(self, request: HoldRequest) -> HoldResponse:
+    async def hold(self, request: pb.HoldRequest) -> pb.HoldResponse:
         """Hold a shard through any reachable node."""
         body = await self._calls.call(HOLD, request.SerializeToString(), timeout_s=HOLD_TIMEOUT_S, may_repeat=True)
-        return HoldResponse.FromString(body)
+        return pb.HoldResponse.FromString(body)
 
-    async def release(self, request: ReleaseHoldRequest) -> ReleaseHoldResponse:
+    async def release(self, request: pb.ReleaseHoldRequest) -> pb.ReleaseHoldResponse:
         """End a hold through any reachable node. A repeated call may report the hold as expired, which is safe."""
         body = await self._calls.call(RELEASE, request.SerializeToString(), timeout_s=HOLD_TIMEOUT_S, may_repeat=True)
-        return ReleaseHoldResponse.FromString(body)
+        return pb.ReleaseHoldResponse.FromString(body)
 
     async def relay_checkpoint(self, shard: int, authorization: str | None, read: ReadFn, send: SendFn) -> None:
         """Relay a ``Checkpoint`` call to the first member of the shard that creates one.
@@ -95,7 +86,7 @@ class RemoteAdmin:
                     failures.append(f"{address}: sent no checkpoint of this shard's cluster")
                     continue
                 await send(first)
-                if isinstance(request := await read(), CheckpointRequest):
+                if isinstance(request := await read(), pb.CheckpointRequest):
                     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # The next read reports the cause.
                         await call.write(request)
                     while (response := await _receive(call, address)) is not None:
@@ -106,7 +97,7 @@ class RemoteAdmin:
         raise Unavailable(f"cannot create checkpoint: {'; '.join(failures) or 'no member of the shard is known'}")
 
 
-async def _receive(call: Any, address: str) -> CheckpointResponse | None:
+async def _receive(call: Any, address: str) -> pb.CheckpointResponse | None:
     """Return the next response, or None at the end. Raises RpcFailure for an error that any member would return."""
     try:
         response = await call.read()
@@ -116,4 +107,4 @@ async def _receive(call: Any, address: str) -> CheckpointResponse | None:
         if error.code in (Error.UNAUTHENTICATED, Error.PERMISSION_DENIED, Error.BAD_REQUEST):
             raise RpcFailure(error) from None
         raise Unavailable(f"{address}: {failure.details()}") from None
-    return response if isinstance(response, CheckpointResponse) else None
+    return response if isinstance(response, pb.CheckpointResponse) else None

@@ -2,51 +2,39 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import grpc
+from google.protobuf.message import Message
 
 from durable_streams_cluster.admin.checkpoint import ReadFn, SendFn
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
-from durable_streams_cluster.grpc_api.auth import AUTHORIZATION
+from durable_streams_cluster.grpc_api.auth import AUTHORIZATION, read_metadata
 from durable_streams_cluster.grpc_api.errors import RpcFailure
-from durable_streams_cluster.grpc_api.health import ADMIN_SERVICE
+from durable_streams_cluster.grpc_api.extensions import add_methods
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
 from durable_streams_cluster.grpc_api.streams_servicer import requested_shard
-from durable_streams_proto.v1.admin_pb2 import (
-    CheckpointRequest,
-    CheckpointResponse,
-    DiagnoseRequest,
-    DiagnoseResponse,
-    HoldRequest,
-    HoldResponse,
-    ReleaseHoldRequest,
-    ReleaseHoldResponse,
-    StatusRequest,
-    StatusResponse,
-    UsageRequest,
-    UsageResponse,
-)
-from durable_streams_proto.v1.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
+from durable_streams_proto.v1 import admin_pb2 as pb
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from durable_streams_proto.v1.streams_pb2 import Error
 
-T = TypeVar("T")
+_UnaryHandlers = dict[str, Callable[[Any], Awaitable[Message]]]
+"""Handlers by method name. Each receives the request message."""
 
 
 class CommonOperations(Protocol):
     """The operations of the Admin API that nodes and gateways serve in the same way."""
 
-    async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
+    async def status(self, *, members_only: bool, shard: int | None = None) -> pb.StatusResponse:
         """Return the members' status in bounded time. Raises Unavailable before the node has joined a cluster."""
         ...
 
-    async def hold(self, request: HoldRequest) -> HoldResponse:
+    async def hold(self, request: pb.HoldRequest) -> pb.HoldResponse:
         """Hold a shard for a backup. Raises ClusterError if the shard does not confirm it."""
         ...
 
-    async def release(self, request: ReleaseHoldRequest) -> ReleaseHoldResponse:
+    async def release(self, request: pb.ReleaseHoldRequest) -> pb.ReleaseHoldResponse:
         """End the hold of a shard. Raises ClusterError if the shard does not confirm it."""
         ...
 
@@ -66,7 +54,7 @@ class AdminOperations(CommonOperations, Protocol):
         """Change the membership in bounded time. Raises ValueError if the request is invalid."""
         ...
 
-    async def usage(self, request: UsageRequest) -> UsageResponse:
+    async def usage(self, request: pb.UsageRequest) -> pb.UsageResponse:
         """Return the storage used by each owner. Raises Unavailable if a shard cannot report it."""
         ...
 
@@ -81,83 +69,56 @@ class AdminOperations(CommonOperations, Protocol):
 
 def add_admin_service(server: grpc.aio.Server, operations: AdminOperations, runner: RpcRunner) -> None:
     """Register the ``Admin`` service with ``server``."""
-    add_AdminServicer_to_server(_AdminServicer(operations, runner), server)
+
+    async def change_membership(request: MemberChangeRequest) -> MemberChangeResponse:
+        try:
+            return await operations.change_membership(request)
+        except ValueError as error:
+            raise RpcFailure(Error(code=Error.BAD_REQUEST, message=str(error))) from None
+
+    async def diagnose(_request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:
+        return pb.DiagnoseResponse(files=await operations.diagnose())
+
+    async def checkpoint(context: Context) -> None:
+        try:
+            await operations.checkpoint(context.read, context.write)
+        except Overloaded as error:
+            raise Unavailable(str(error)) from None  # The client then tries another node.
+
+    node_only: _UnaryHandlers = {"ChangeMembership": change_membership, "Diagnose": diagnose, "Usage": operations.usage}
+    _add_handlers(server, runner, _common_handlers(operations) | node_only, checkpoint)
 
 
 def add_gateway_methods(server: grpc.aio.Server, operations: GatewayOperations, runner: RpcRunner) -> None:
     """Register only the methods that ``admin status`` and ``admin backup`` need."""
-    servicer, unary = _CommonServicer(operations, runner), grpc.unary_unary_rpc_method_handler
 
-    async def checkpoint(_requests: object, context: Context) -> None:
-        header = dict(context.invocation_metadata() or ()).get(AUTHORIZATION)
-        authorization = None if header is None else str(header)
-        await runner.run_streaming(
-            "Admin.Checkpoint",
-            context,
-            Principal.check_admin,
-            lambda _: operations.relay_checkpoint(requested_shard(context), authorization, context.read, context.write),
-        )
+    async def checkpoint(context: Context) -> None:
+        shard, authorization = requested_shard(context), read_metadata(context, AUTHORIZATION)
+        await operations.relay_checkpoint(shard, authorization, context.read, context.write)
 
-    handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
-        "Status": unary(servicer.Status, StatusRequest.FromString, StatusResponse.SerializeToString),
-        "Hold": unary(servicer.Hold, HoldRequest.FromString, HoldResponse.SerializeToString),
-        "ReleaseHold": unary(
-            servicer.ReleaseHold, ReleaseHoldRequest.FromString, ReleaseHoldResponse.SerializeToString
-        ),
-        "Checkpoint": grpc.stream_stream_rpc_method_handler(
-            checkpoint, CheckpointRequest.FromString, CheckpointResponse.SerializeToString
-        ),
-    }
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(ADMIN_SERVICE, handlers)])
+    _add_handlers(server, runner, _common_handlers(operations), checkpoint)
 
 
-class _CommonServicer:
-    """The servicer of ``CommonOperations``. Every method requires the admin scope."""
-
-    def __init__(self, operations: CommonOperations, runner: RpcRunner) -> None:
-        self._operations = operations
-        self._runner = runner
-
-    async def Status(self, request: StatusRequest, context: Context) -> StatusResponse:  # noqa: N802
-        shard = request.shard if request.HasField("shard") else None
-        status = partial(self._operations.status, members_only=request.members_only, shard=shard)
-        return await self._run("Status", context, status)
-
-    async def Hold(self, request: HoldRequest, context: Context) -> HoldResponse:  # noqa: N802
-        return await self._run("Hold", context, lambda: self._operations.hold(request))
-
-    async def ReleaseHold(self, request: ReleaseHoldRequest, context: Context) -> ReleaseHoldResponse:  # noqa: N802
-        return await self._run("ReleaseHold", context, lambda: self._operations.release(request))
-
-    def _run(self, method: str, context: Context, operation: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        return self._runner.run(f"Admin.{method}", context, Principal.check_admin, lambda _: operation())
+async def serve_status(operations: CommonOperations, request: pb.StatusRequest) -> pb.StatusResponse:
+    """Return the status that ``request`` asks for."""
+    shard = request.shard if request.HasField("shard") else None
+    return await operations.status(members_only=request.members_only, shard=shard)
 
 
-class _AdminServicer(_CommonServicer, AdminServicer):
-    """The servicer of a node."""
+def _common_handlers(operations: CommonOperations) -> _UnaryHandlers:
+    return {"Status": partial(serve_status, operations), "Hold": operations.hold, "ReleaseHold": operations.release}
 
-    _operations: AdminOperations
 
-    async def ChangeMembership(self, request: MemberChangeRequest, context: Context) -> MemberChangeResponse:  # noqa: N802
-        async def change() -> MemberChangeResponse:
-            try:
-                return await self._operations.change_membership(request)
-            except ValueError as error:
-                raise RpcFailure(Error(code=Error.BAD_REQUEST, message=str(error))) from None
+def _add_handlers(
+    server: grpc.aio.Server, runner: RpcRunner, unary: _UnaryHandlers, checkpoint: Callable[[Context], Awaitable[None]]
+) -> None:
+    """Register the handlers. Every method requires the admin scope."""
 
-        return await self._run("ChangeMembership", context, change)
+    async def serve_unary(name: str, request: Message, context: Context) -> Message:
+        return await runner.run(f"Admin.{name}", context, Principal.check_admin, lambda _: unary[name](request))
 
-    async def Diagnose(self, request: DiagnoseRequest, context: Context) -> DiagnoseResponse:  # noqa: N802
-        return DiagnoseResponse(files=await self._run("Diagnose", context, self._operations.diagnose))
+    async def serve_checkpoint(_requests: object, context: Context) -> None:
+        await runner.run_streaming("Admin.Checkpoint", context, Principal.check_admin, lambda _: checkpoint(context))
 
-    async def Usage(self, request: UsageRequest, context: Context) -> UsageResponse:  # noqa: N802
-        return await self._run("Usage", context, lambda: self._operations.usage(request))
-
-    async def Checkpoint(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
-        async def checkpoint() -> None:
-            try:
-                await self._operations.checkpoint(context.read, context.write)
-            except Overloaded as error:
-                raise Unavailable(str(error)) from None  # The client then tries another node.
-
-        await self._runner.run_streaming("Admin.Checkpoint", context, Principal.check_admin, lambda _: checkpoint())
+    methods = {name: partial(serve_unary, name) for name in unary}
+    add_methods(server, pb.DESCRIPTOR.services_by_name["Admin"], {**methods, "Checkpoint": serve_checkpoint})

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from durable_streams_cluster.api.shards import CallServer, Method
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations
+from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations, serve_status
 from durable_streams_cluster.grpc_api.fields import decode_request
 from durable_streams_proto.v1.admin_pb2 import HoldRequest, ReleaseHoldRequest, StatusRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest
@@ -24,10 +24,6 @@ RELEASE = Method("admin.release_hold", bytes, bytes)
 def serve_admin_calls(admin: AdminOperations, calls: CallServer, gateway: Principal) -> None:
     """Register the operations. The gateway has authorized its client, and needs the ``admin`` scope itself."""
 
-    async def status(request: StatusRequest) -> Message:
-        shard = request.shard if request.HasField("shard") else None
-        return await admin.status(members_only=request.members_only, shard=shard)
-
     async def transfer(request: MemberChangeRequest) -> Message:
         if request.WhichOneof("change") != "transfer":
             raise BadRequest("change", "must be a leadership transfer; send other changes to a node")
@@ -40,7 +36,7 @@ def serve_admin_calls(admin: AdminOperations, calls: CallServer, gateway: Princi
         except ValueError as error:
             raise BadRequest("request", str(error)) from None
 
-    calls.serve(STATUS, partial(handle, StatusRequest, status))
+    calls.serve(STATUS, partial(handle, StatusRequest, partial(serve_status, admin)))
     calls.serve(TRANSFER, partial(handle, MemberChangeRequest, transfer))
     calls.serve(HOLD, partial(handle, HoldRequest, admin.hold))
     calls.serve(RELEASE, partial(handle, ReleaseHoldRequest, admin.release))

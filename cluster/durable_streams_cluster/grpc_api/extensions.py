@@ -45,12 +45,19 @@ def add_feature_service(
         label, handler = f"{service.name}.{method.name}", partial(dispatch, method, request)
         return await runner.run(label, context, allow_any_principal, handler, append_bytes=request.ByteSize())
 
-    methods: dict[str, Any] = {
-        method.name: grpc.unary_unary_rpc_method_handler(
-            partial(serve, method),
-            GetMessageClass(method.input_type).FromString,
-            GetMessageClass(method.output_type).SerializeToString,
+    add_methods(server, service, {method.name: partial(serve, method) for method in service.methods})
+
+
+def add_methods(
+    server: grpc.aio.Server, service: ServiceDescriptor, methods: Mapping[str, Callable[[Any, Context], Awaitable[Any]]]
+) -> None:
+    """Register the named methods of ``service``, which are unary or bidirectional. Its other methods are unknown."""
+    handlers: dict[str, Any] = {}
+    for name, serve in methods.items():
+        method = service.methods_by_name[name]
+        create = (
+            grpc.stream_stream_rpc_method_handler if method.client_streaming else grpc.unary_unary_rpc_method_handler
         )
-        for method in service.methods
-    }
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service.full_name, methods),))
+        request_type, response_type = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+        handlers[name] = create(serve, request_type.FromString, response_type.SerializeToString)
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service.full_name, handlers),))

@@ -14,6 +14,7 @@ from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, AccessRevoked
 from durable_streams_cluster.common.clock import Clock, SystemClock
+from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations
 from durable_streams_cluster.grpc_api.link import SHARD_KEY
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -100,7 +101,7 @@ async def test_fails_streaming_call_that_is_blocked(method: MethodDescriptor, mo
         started.set()
         await asyncio.Event().wait()
 
-    admin: Any = type("BlockedAdmin", (), {"checkpoint": block})()
+    admin: Any = type("BlockedAdmin", (AdminOperations,), {"checkpoint": block})()
     async with (
         grpc_node(authenticator=authenticator, admin=admin) as node,
         grpc.aio.insecure_channel(node.target) as channel,

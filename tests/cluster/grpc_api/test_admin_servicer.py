@@ -8,6 +8,7 @@ import pytest
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.config.schema import Address
+from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations
 from durable_streams_proto.v1.admin_pb2 import StatusRequest, StatusResponse
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
@@ -16,7 +17,7 @@ from tests.cluster.grpc_api.harness import grpc_server, unjoined_admin
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 
-class FakeAdmin:
+class FakeAdmin(AdminOperations):
     """A fake ``Admin`` implementation that records its calls and can be set to fail."""
 
     def __init__(self) -> None:
