@@ -373,18 +373,7 @@ def _fill_append_response(response: pb.AppendResponse, outcome: Appended) -> pb.
 
 def encode_head(info: StreamInfo) -> pb.HeadResponse:
     """Convert stream metadata to a ``Head`` response (PROTOCOL 5.5)."""
-    return pb.HeadResponse(
-        content_type=info.content_type,
-        first_offset=str(info.first_offset),
-        next_offset=str(info.next_offset),
-        closed=info.closed,
-        ttl_s=info.ttl_s,
-        expires_at_ms=info.expires_at_ms,
-        metadata=info.user_metadata,
-        metadata_version=info.metadata_version,
-        lease_duration_ms=info.lease_duration_ms,
-        lease_expired=info.lease_expired,
-    )
+    return pb.HeadResponse(**_encode_info_fields(info), lease_duration_ms=info.lease_duration_ms)
 
 
 def encode_list(listing: Listing) -> pb.ListResponse:
@@ -392,25 +381,32 @@ def encode_list(listing: Listing) -> pb.ListResponse:
     rows = [
         pb.ListedStream(
             path=info.path,
-            content_type=info.content_type,
-            first_offset=str(info.first_offset),
-            next_offset=str(info.next_offset),
-            closed=info.closed,
-            ttl_s=info.ttl_s,
-            expires_at_ms=info.expires_at_ms,
-            metadata=info.user_metadata,
-            metadata_version=info.metadata_version,
+            **_encode_info_fields(info),
             created_at_ms=info.created_at_ms,
             last_append_at_ms=info.last_append_at_ms,
             size_bytes=info.size_bytes,
             forked_from=info.forked_from,
             fork_offset=str(info.fork_offset) if info.fork_offset is not None else None,
             fork_count=info.fork_count,
-            lease_expired=info.lease_expired,
         )
         for info in listing.streams
     ]
     return pb.ListResponse(streams=rows, next=listing.next or "")
+
+
+def _encode_info_fields(info: StreamInfo) -> dict[str, Any]:
+    """Return the fields that ``pb.HeadResponse`` and ``pb.ListedStream`` share."""
+    return {
+        "content_type": info.content_type,
+        "first_offset": str(info.first_offset),
+        "next_offset": str(info.next_offset),
+        "closed": info.closed,
+        "ttl_s": info.ttl_s,
+        "expires_at_ms": info.expires_at_ms,
+        "metadata": info.user_metadata,
+        "metadata_version": info.metadata_version,
+        "lease_expired": info.lease_expired,
+    }
 
 
 def encode_page(page: Page) -> pb.Page:
