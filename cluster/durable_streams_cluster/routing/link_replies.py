@@ -19,9 +19,9 @@ class ReplyThrottle:
     """Backpressure on the responses of one link. It delays them while the link's backlog is full."""
 
     def __init__(self, link: Endpoint[Any], budget: ResponseBudget, metrics: Metrics) -> None:
-        self._link = link
+        self.link = link
         self.budget = budget
-        self._metrics = metrics
+        self.metrics = metrics
         self._locks = {is_bulk: asyncio.Lock() for is_bulk in (False, True)}
         """The locks on which responses queue while the backlog is full: one for small messages, one for bulk ones."""
         self._backlog_bytes = 0
@@ -38,13 +38,13 @@ class ReplyThrottle:
 
     async def wait_for_capacity(self, size: int, request_id: int) -> None:
         """Wait until the link has capacity for a message of ``size`` bytes."""
-        while not self._link.has_capacity(size, request_id):
+        while not self.link.has_capacity(size, request_id):
             self._backlog_shrank.clear()
             await self._backlog_shrank.wait()
 
     async def send(self, message: bytes, request_id: int) -> None:
         """Send a message once the link has capacity for it. Messages that have to wait are sent in turn."""
-        link, size = self._link, len(message)
+        link, size = self.link, len(message)
         if not link.has_capacity(size, request_id):
             async with self._locks[link.is_bulk(size, request_id)]:
                 await self.wait_for_capacity(size, request_id)
@@ -59,7 +59,7 @@ class ReplyThrottle:
         read one at a time, which bounds their memory. A page that fits does not queue after them: otherwise a busy
         link would never return to concurrent reads, and one slow read would delay all others.
         """
-        link, budget = self._link, self.budget
+        link, budget = self.link, self.budget
         result = await read(budget.capped_page_bytes(max_bytes or 0))
         if isinstance(result, Page):
             size = result.size
@@ -69,7 +69,7 @@ class ReplyThrottle:
                     await self.wait_for_capacity(size, request_id)
                     result = await read(budget.capped_page_bytes(max_bytes or 0))
         if isinstance(result, Page):
-            self._metrics.read_bytes += budget.admit(result).size
+            self.metrics.read_bytes += budget.admit(result).size
         return result
 
 

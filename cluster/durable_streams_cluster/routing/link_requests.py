@@ -3,27 +3,14 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import MIB
-from durable_streams_cluster.routing.endpoint import Endpoint
 from durable_streams_cluster.routing.link_calls import CallExecutor
-from durable_streams_cluster.routing.link_follow import FollowExecutor
+from durable_streams_cluster.routing.link_follow import follow_stream
 from durable_streams_cluster.routing.link_replies import ReplyThrottle, check_size, to_reportable
-from durable_streams_cluster.routing.messages import (
-    Call,
-    Follow,
-    Head,
-    ListStreams,
-    Read,
-    Reply,
-    Request,
-    encode,
-    encode_result,
-)
-from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.routing.messages import Call, Follow, Head, ListStreams, Read, Request, encode_reply
 
 MAX_REQUESTS = 40_000
 """Maximum number of open live reads on a link. The same limit applies separately to its other reads and calls.
@@ -42,19 +29,12 @@ class RequestExecutor:
     """The owner of one link's open requests."""
 
     def __init__(
-        self,
-        link: Endpoint[Any],
-        streams: StreamService,
-        calls: CallExecutor,
-        throttle: ReplyThrottle,
-        metrics: Metrics,
-        drain: Callable[[], None],
+        self, streams: StreamService, calls: CallExecutor, throttle: ReplyThrottle, drain: Callable[[], None]
     ) -> None:
         """Create the executor. It calls ``drain`` if a read fails because the node is shutting down."""
-        self._link = link
+        self._link = throttle.link
         self._streams = streams
         self._calls = calls
-        self._follows = FollowExecutor(link, streams, throttle, metrics)
         self._throttle = throttle
         self._drain = drain
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -74,7 +54,7 @@ class RequestExecutor:
         elif open_count >= MAX_REQUESTS:
             kind = "live reads" if is_live else "requests"
             error = Overloaded(f"too many {kind} on one link: the limit is {MAX_REQUESTS}")
-            self._link.send_urgent(encode(Reply(request.id, *encode_result(error))))
+            self._link.send_urgent(encode_reply(request.id, error))
         else:
             task = self._tasks[request.id] = asyncio.create_task(self._serve(request))
             self._live_read_count += is_live
@@ -104,7 +84,7 @@ class RequestExecutor:
                 self._drain()  # The client repeats the request on its next link.
                 return
             internal_error = (OutcomeUnknown if is_call else Unavailable)("internal error in the node")
-            reply = encode(Reply(request.id, *encode_result(to_reportable(error, internal_error))))
+            reply = encode_reply(request.id, to_reportable(error, internal_error))
         self._link.send(reply, request.id)
         if self._link.small_backlog_bytes > MAX_SMALL_REPLY_BYTES:
             self._link.close("the client does not read its replies")
@@ -117,16 +97,16 @@ class RequestExecutor:
             case Read():
                 read = partial(streams.read, request.path, request.start, limit=request.limit)
                 result = await self._throttle.read_when_sendable(request.id, read, request.max_bytes)
-                return encode(Reply(request.id, *encode_result(result)))
+                return encode_reply(request.id, result)
             case Head():
                 result = await streams.head(request.path)
             case ListStreams():
                 result = await streams.list_streams(request.prefix, request.after, request.limit)
             case Follow():
-                result = await self._follows.follow(request)
+                result = await follow_stream(request, streams, self._throttle)
             case Call():
                 result = await self._calls.execute(request)
-        reply = encode(Reply(request.id, *encode_result(result)))
+        reply = encode_reply(request.id, result)
         if isinstance(request, ListStreams):
             self._throttle.budget.check(len(reply))
         check_size(reply)

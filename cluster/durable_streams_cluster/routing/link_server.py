@@ -16,19 +16,7 @@ from durable_streams_cluster.routing.link_calls import CallExecutor, CallHandler
 from durable_streams_cluster.routing.link_replies import ReplyThrottle
 from durable_streams_cluster.routing.link_requests import RequestExecutor
 from durable_streams_cluster.routing.link_writes import UseTraceParent, WriteSubmitter
-from durable_streams_cluster.routing.messages import (
-    Call,
-    Cancel,
-    ClientMessage,
-    Credit,
-    Follow,
-    Head,
-    Hello,
-    ListStreams,
-    Read,
-    ShardStatus,
-    encode,
-)
+from durable_streams_cluster.routing.messages import Cancel, ClientMessage, Credit, Hello, Request, ShardStatus, encode
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 log = logging.getLogger(__name__)
@@ -104,7 +92,7 @@ class ServerLink(Endpoint[ClientMessage]):
         self._throttle = ReplyThrottle(self, server.budget, server.metrics)
         self._writes = WriteSubmitter(self, streams, server.use_trace_parent, self._send_status, self._on_writes_ended)
         self._calls = CallExecutor(calls, self._throttle)
-        self._requests = RequestExecutor(self, streams, self._calls, self._throttle, server.metrics, self.drain)
+        self._requests = RequestExecutor(streams, self._calls, self._throttle, self.drain)
         self._closed = asyncio.Event()
 
     def drain(self) -> None:
@@ -147,7 +135,7 @@ class ServerLink(Endpoint[ClientMessage]):
                 self._requests.cancel(message.id)
             case Credit():
                 self._calls.add_credit(message)
-            case Read() | Head() | ListStreams() | Follow() | Call() if self.close_reason is None:
+            case _ if isinstance(message, Request) and self.close_reason is None:
                 self._requests.start(message)
 
     def _send_status(self) -> None:

@@ -229,6 +229,11 @@ def encode_result(result: object) -> tuple[str, bytes]:
     return type(result).__name__, encode(result)
 
 
+def encode_reply(request_id: int, result: object) -> bytes:
+    """Return the encoded ``Reply`` that ends a request with ``result``."""
+    return encode(Reply(request_id, *encode_result(result)))
+
+
 def decode_result(kind: str, body: bytes) -> Any:
     """Return the value or the exception that ``encode_result`` encoded. Raises if the encoding is invalid."""
     result = _RESULT_DECODERS[kind](body)
