@@ -25,7 +25,7 @@ ControlService = Callable[[CallServer, Principal], object]
 
 
 class ControlHandlers(CallTable):
-    """The ``CallHandlers`` of one control link."""
+    """The ``CallTable`` of one control link."""
 
     def __init__(self, services: Sequence[ControlService], gateway: Principal) -> None:
         super().__init__()

@@ -17,7 +17,7 @@ from durable_streams_proto.slots import SlotMap
 
 
 class CallTable:
-    """The ``CallHandlers`` that decode requests for the registered handlers. Any other method raises ``BadRequest``."""
+    """The handlers of a link's calls, by method. It decodes their requests. Any other method raises ``BadRequest``."""
 
     def __init__(self) -> None:
         self._handlers: dict[str, tuple[type, Callable[[Any], Awaitable[Any]]]] = {}
@@ -61,7 +61,7 @@ class CallTable:
 
 
 class RoutedShardCalls(CallTable):
-    """The ``ShardCalls`` of a node of a sharded deployment, and the ``CallHandlers`` for the links that it accepts."""
+    """The ``ShardCalls`` of a node of a sharded deployment, and the ``CallTable`` for the links that it accepts."""
 
     def __init__(self, shard: int, slots: SlotMap, client_of: Callable[[int], ShardClient]) -> None:
         """Create the calls of a node of ``shard``. ``client_of`` is only asked for the other shards."""

@@ -1,11 +1,10 @@
 """Execution of the unary and streaming calls that arrive on a link."""
 
 import asyncio
-from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Protocol
 
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.routing.calls import CallTable
 from durable_streams_cluster.routing.link_replies import ReplyThrottle, check_size
 from durable_streams_cluster.routing.messages import (
     ITEM_OVERHEAD_BYTES,
@@ -15,18 +14,6 @@ from durable_streams_cluster.routing.messages import (
     Item,
     encode,
 )
-
-
-class CallHandlers(Protocol):
-    """The handlers of calls between shards, which take and return encoded messages."""
-
-    async def handle_call(self, method: str, request: bytes) -> bytes:
-        """Execute a call and return its response."""
-        ...
-
-    def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:
-        """Execute a streaming call and yield its responses."""
-        ...
 
 
 class _StreamWindow:
@@ -40,7 +27,7 @@ class _StreamWindow:
 class CallExecutor:
     """The executor of one link's calls. Without handlers, it rejects every call."""
 
-    def __init__(self, handlers: CallHandlers | None, throttle: ReplyThrottle) -> None:
+    def __init__(self, handlers: CallTable | None, throttle: ReplyThrottle) -> None:
         self._handlers = handlers
         self._throttle = throttle
         self._windows: dict[int, _StreamWindow] = {}
