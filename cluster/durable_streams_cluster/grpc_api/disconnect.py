@@ -14,9 +14,6 @@ from typing import Any
 
 import grpc
 
-_Handler = Any
-"""A ``grpc.RpcMethodHandler``."""
-
 
 def is_disconnect(error: Exception) -> bool:
     """Return whether ``error`` is a failed gRPC operation, or a group that contains nothing else."""
@@ -26,37 +23,21 @@ def is_disconnect(error: Exception) -> bool:
     return isinstance(error, grpc.aio.InternalError) or type(error).__name__ == "_ServerStoppedError"
 
 
-class DisconnectInterceptor(grpc.aio.ServerInterceptor):
-    """Server interceptor that ends a call as cancelled if a send fails or the server has stopped.
-
-    It must precede ``LimitsInterceptor``, which also sends, and which makes every handler client-streaming.
-    """
+class DisconnectGuard:
+    """The outermost layer of every call. It ends a call as cancelled if a send fails or the server has stopped."""
 
     def __init__(self) -> None:
         self.is_server_stopped = False
 
-    async def intercept_service(
-        self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[_Handler]],
-        handler_call_details: grpc.HandlerCallDetails,
-    ) -> _Handler:
-        """Wrap the handler."""
-        handler = await continuation(handler_call_details)
-        behavior = handler.stream_stream or handler.stream_unary
-
-        async def serve(requests: object, context: object) -> Any:
-            try:
-                response = await behavior(requests, context)
-            except Exception as error:
-                if is_disconnect(error):
-                    # After a normal return, gRPC would try to send a status, which would fail too.
-                    raise asyncio.CancelledError from error
-                raise
-            if self.is_server_stopped:
-                raise asyncio.CancelledError
-            return response
-
-        codecs = handler.request_deserializer, handler.response_serializer
-        if handler.response_streaming:
-            return grpc.stream_stream_rpc_method_handler(serve, *codecs)
-        return grpc.stream_unary_rpc_method_handler(serve, *codecs)
+    async def serve(self, behavior: Callable[[Any], Awaitable[Any]], _requests: object, context: object) -> Any:
+        """Serve a client-streaming call with ``behavior``, which reads the requests from the context."""
+        try:
+            response = await behavior(context)
+        except Exception as error:
+            if is_disconnect(error):
+                # After a normal return, gRPC would try to send a status, which would fail too.
+                raise asyncio.CancelledError from error
+            raise
+        if self.is_server_stopped:
+            raise asyncio.CancelledError
+        return response

@@ -20,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits
+from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
 from durable_streams_cluster.grpc_api.fields import decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
 from durable_streams_cluster.grpc_api.relay import GrpcRelay, RelayedConnection
@@ -47,6 +48,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
     Args:
         limits: The limits.
         runner: Reads the credentials of a call, and reports the calls that are rejected here.
+        disconnects: Wraps every call, including the sends of this interceptor.
         relay: None if authentication is disabled.
         large_methods: The methods whose responses may be large. The interceptor writes these responses itself, which
             costs one extra packet.
@@ -58,12 +60,14 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         limits: GrpcLimits,
         *,
         runner: RpcRunner,
+        disconnects: DisconnectGuard,
         relay: GrpcRelay | None,
         large_methods: Collection[str],
         send_with_timeout: Callable[[int, Awaitable[None]], Awaitable[bool]],
     ) -> None:
         self._limits = limits
         self._runner = runner
+        self._disconnects = disconnects
         self._relay = relay
         self._large_methods = large_methods
         self._send_with_timeout = send_with_timeout
@@ -79,23 +83,23 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> _Handler:
         """Return the method's handler, wrapped in the limits."""
-        path = handler_call_details.method
+        path, guard = handler_call_details.method, self._disconnects.serve
         if path not in self._handlers:
             handler = await continuation(handler_call_details)
             if handler is None:
-                return grpc.stream_unary_rpc_method_handler(self._reject_unknown_method)
+                return grpc.stream_unary_rpc_method_handler(partial(guard, self._reject_unknown_method))
             method = _Method(path, handler, is_large=path in self._large_methods)
             is_streaming = handler.response_streaming or method.is_large
             wrap = grpc.stream_stream_rpc_method_handler if is_streaming else grpc.stream_unary_rpc_method_handler
-            self._handlers[path] = wrap(partial(self._serve, method), None, handler.response_serializer)
+            self._handlers[path] = wrap(partial(guard, partial(self._serve, method)), None, handler.response_serializer)
         return self._handlers[path]
 
-    async def _reject_unknown_method(self, _requests: object, context: Context) -> None:
+    async def _reject_unknown_method(self, context: Context) -> None:
         if self._relay is not None and (connection := self._relay.by_peer.get(context.peer())) is not None:
             connection.count_rejected_call()
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "unknown method")
 
-    async def _serve(self, method: "_Method", _requests: object, context: Context) -> Any:
+    async def _serve(self, method: "_Method", context: Context) -> Any:
         connection = None
         if self._relay is not None and (connection := self._relay.by_peer.get(context.peer())) is None:
             # The client is gone, or a local process has connected to the internal port.

@@ -25,7 +25,7 @@ from durable_streams_cluster.grpc_api.admin_servicer import (
     add_admin_service,
     add_gateway_methods,
 )
-from durable_streams_cluster.grpc_api.disconnect import DisconnectInterceptor
+from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
 from durable_streams_cluster.grpc_api.extensions import RpcHandlers, add_feature_service
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
 from durable_streams_cluster.grpc_api.health import ADMIN_SERVICE, HealthService, add_standard_services
@@ -219,7 +219,7 @@ class GrpcServer:
         self.health = HealthService(is_ready)
         self._health_task: asyncio.Task[None] | None = None
         self._server: grpc.aio.Server | None = None
-        self._disconnects = DisconnectInterceptor()
+        self._disconnects = DisconnectGuard()
         self.port = address.port
         """The configured port; after :meth:`start`, the bound port."""
 
@@ -233,6 +233,7 @@ class GrpcServer:
         call_limits = LimitsInterceptor(
             self._limits,
             runner=self._runner,
+            disconnects=self._disconnects,
             relay=self._relay,
             large_methods=large_methods,
             send_with_timeout=self.streams.follow_registry.send_with_timeout,
@@ -244,7 +245,7 @@ class GrpcServer:
         reuse_port = self._reuse_port and self._relay is None  # The port behind a relay belongs to one process.
         shared_address = self._shared_address if self._relay is None else None
         server = grpc.aio.server(
-            interceptors=[self._disconnects, call_limits],
+            interceptors=[call_limits],
             options=channel_options(limits, reuse_port=reuse_port or shared_address is not None),
             maximum_concurrent_rpcs=GRPC_CALLS,
         )
