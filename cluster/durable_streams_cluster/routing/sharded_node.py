@@ -144,7 +144,7 @@ class ShardedNode:
             client.start()
         await self._driver.supervisor.run_all(
             {
-                "slot-assignment": self._commit_permits,
+                "slot-assignment": self._commit_slots,
                 "seed-link": self._close_seed_client,
                 "directory-watch": self.directory.follow,
                 "directory-cache": self.directory.keep_cached,
@@ -210,7 +210,7 @@ class ShardedNode:
     def _is_recovered(self) -> bool:
         return self._group.view.group_state().highest_lost_generation > 0
 
-    async def _commit_permits(self) -> None:
+    async def _commit_slots(self) -> None:
         """Commit the shard's assignment if it has none.
 
         A shard registers first, so that a cluster that the directory refuses never serves. Shard 0 cannot, because the
