@@ -3,7 +3,8 @@
 An invalid request raises ``validation.BadRequest``.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from durable_streams_cluster.api import validation
@@ -11,6 +12,7 @@ from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page,
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.grpc_api.errors import encode_write_rejection
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import (
@@ -41,8 +43,6 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 
 DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT = 100, 1000
 """Default and maximum page size of the ``List`` RPC."""
-MAX_CACHED_PATHS = 10_000
-MAX_CACHED_PATH_CHARS = 256
 
 SmallWrite = pb.DeleteRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
 """The write requests that are decoded at once, because they need neither a thread nor a stream's metadata."""
@@ -61,22 +61,10 @@ REQUIRED_SCOPES: Mapping[type, Operation] = {
 """The scope that each type of request needs for its path."""
 
 
-class PathValidator:
-    """The validator of the stream paths of gRPC requests, which may be internal. It caches short valid paths."""
-
-    def __init__(self, limits: Limits) -> None:
-        self._max_bytes = limits.max_path_bytes
-        self._valid_paths: set[str] = set()
-
-    def validate(self, path: str) -> str:
-        """Return ``path``. Raises BadRequest if it is invalid."""
-        if path not in self._valid_paths:
-            validation.validate_path(path, "path", self._max_bytes, by_gateway=True)
-            if len(self._valid_paths) >= MAX_CACHED_PATHS:
-                self._valid_paths.clear()
-            if len(path) <= MAX_CACHED_PATH_CHARS:
-                self._valid_paths.add(path)
-        return path
+def create_path_validator(limits: Limits) -> Callable[[str], str]:
+    """Return a caching function that returns its stream path, which may be internal, or raises BadRequest."""
+    validate = partial(validation.validate_path, field="path", max_bytes=limits.max_path_bytes, by_gateway=True)
+    return PathCache[str, str](validate).__getitem__
 
 
 def body_size(request: WriteOperation) -> int:

@@ -110,7 +110,7 @@ class StreamsHandlers:
         self.follow_registry = FollowRegistry(limits, metrics, budget)
         self.draining = False
         """Whether the node is shutting down and rejects new ``Write`` calls."""
-        self._paths = codec.PathValidator(limits)
+        self._validate_path = codec.create_path_validator(limits)
         self._decode_queue = WorkQueue()
         self._calls: dict[WriteCall | LinkCall, str] = {}
         """The open ``Write`` and ``Link`` calls, and their peers."""
@@ -167,7 +167,7 @@ class StreamsHandlers:
         if type(request) is pb.ListRequest:
             principal.check_list(request.prefix)
             return
-        principal.check(codec.REQUIRED_SCOPES[type(request)], self._paths.validate(request.path))
+        principal.check(codec.REQUIRED_SCOPES[type(request)], self._validate_path(request.path))
         if type(request) is pb.CreateRequest and (fork := codec.decode_fork(request, self._limits)) is not None:
             principal.check("read", fork.source)
 
@@ -243,7 +243,7 @@ class StreamsHandlers:
             calls = ControlHandlers(backend.control_services, caller.principal)
             call = LinkCall(backend.links, cast("StreamService", NoStreams()), calls, read, send)
         else:
-            guard = LinkGuard(shards[shard], self._paths, self._limits, self._metrics)
+            guard = LinkGuard(shards[shard], self._validate_path, self._limits, self._metrics)
             call = LinkCall(backend.links, guard, None, read, send)
         with self._register(call, caller):
             if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.

@@ -40,9 +40,11 @@ _NODE_ONLY = "has a field that only a node may set"
 class LinkGuard:
     """The ``StreamService`` of a gateway's link. Every method raises BadRequest for an invalid request."""
 
-    def __init__(self, streams: StreamService, paths: codec.PathValidator, limits: Limits, metrics: Metrics) -> None:
+    def __init__(
+        self, streams: StreamService, validate_path: Callable[[str], str], limits: Limits, metrics: Metrics
+    ) -> None:
         self._streams = streams
-        self._paths = paths
+        self._validate_path = validate_path
         self._limits = limits
         self._metrics = metrics
         self._sampler = LatencySampler(metrics.grpc_call_seconds["Link"], metrics.monotonic_ns)
@@ -66,7 +68,7 @@ class LinkGuard:
         limits, body = self._limits, command.body
         if command.is_quota_exempt or command.quota is not None or command.reject_unless_noop:
             raise BadRequest("command", _NODE_ONLY)
-        self._paths.validate(command.path)
+        self._validate_path(command.path)
         self._check_content(body, command.content_type)
         if not (body or command.close or command.release_lease):
             raise BadRequest("body", "must not be empty unless close is set")
@@ -95,7 +97,7 @@ class LinkGuard:
         node_values = (getattr(command, field) for field in properties.node_only_fields)
         if any(value is not None and value is not False for value in node_values):
             raise BadRequest("command", _NODE_ONLY)
-        self._paths.validate(command.path)
+        self._validate_path(command.path)
         check(command)
 
     def _check_create(self, command: Create) -> None:
@@ -128,7 +130,7 @@ class LinkGuard:
 
     async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
         """Return a stream's metadata."""
-        return await self._streams.head(self._paths.validate(path))
+        return await self._streams.head(self._validate_path(path))
 
     async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
         """Return one page of the listing."""
@@ -154,7 +156,7 @@ class LinkGuard:
         if limit is not None:
             validation.validate_read_limit(limit)
         return await self._streams.read(
-            self._paths.validate(path), at, max_bytes, limit=limit, linearizable=linearizable
+            self._validate_path(path), at, max_bytes, limit=limit, linearizable=linearizable
         )
 
     def read_nowait(
@@ -165,7 +167,7 @@ class LinkGuard:
 
     def watch(self, path: str) -> Watch:
         """Return a watch on the stream at ``path``."""
-        return self._streams.watch(self._paths.validate(path))
+        return self._streams.watch(self._validate_path(path))
 
     def _check_content(self, body: bytes, content_type: str | None) -> None:
         if body:

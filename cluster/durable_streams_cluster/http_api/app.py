@@ -20,6 +20,7 @@ from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
+from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, event_source, pages, paths, requests, responses
@@ -114,7 +115,7 @@ class HttpApp:
         self._streams = streams
         self._limits = limits
         self._metrics = metrics
-        self._path_cache = paths.PathCache(limits.max_path_bytes)
+        self._path_cache = PathCache[bytes, str](partial(paths.decode_url_path, max_bytes=limits.max_path_bytes))
         self._decode_queue = WorkQueue()
         """Keeps large bodies from occupying the default thread pool and competing with the event loop for the GIL."""
         self._bodies = BodyBudget(limits.max_inflight_bytes)

@@ -21,6 +21,7 @@ from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.http_api import caching, codings, pages, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
@@ -28,7 +29,6 @@ from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
-from durable_streams_cluster.http_api.paths import PathCache
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
@@ -105,7 +105,7 @@ class FastPath:
         limits: Limits,
         clock: Clock,
         metrics: Metrics,
-        paths: PathCache,
+        paths: PathCache[bytes, str],
         auth: HttpAuthenticator,
         compressor: ResponseCompressor,
         cache_all_pages: bool,

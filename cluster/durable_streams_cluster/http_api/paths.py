@@ -20,31 +20,12 @@ CONTROL_PREFIX = b"/v1/stream/__ds/"
 """The prefix of the subscription API. Clients cannot create streams under it (PROTOCOL 6)."""
 OPENAPI = b"/openapi.json"
 CONSOLE = b"/console/"
-MAX_CACHED_PATHS = 10_000
-MAX_CACHED_PATH_BYTES = 256
-"""Longer paths are decoded for every request."""
-
 _INVALID_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
-class PathCache(dict[bytes, str]):
-    """A map from URL path to stream path, which decodes missing entries.
-
-    A URL path outside ``PREFIX`` maps to the empty string. Looking up an invalid stream path raises ``BadRequest``.
-    """
-
-    def __init__(self, max_path_bytes: int) -> None:
-        self._max_path_bytes = max_path_bytes
-
-    def __missing__(self, raw_path: bytes) -> str:
-        if not raw_path.startswith(PREFIX):
-            return ""
-        path = stream_path(raw_path[len(PREFIX) :], self._max_path_bytes)
-        if len(raw_path) <= MAX_CACHED_PATH_BYTES:
-            if len(self) >= MAX_CACHED_PATHS:
-                self.clear()
-            self[raw_path] = path
-        return path
+def decode_url_path(raw_path: bytes, max_bytes: int) -> str:
+    """Return the stream path in a URL path, or the empty string if that is outside ``PREFIX``. Raises BadRequest."""
+    return stream_path(raw_path[len(PREFIX) :], max_bytes) if raw_path.startswith(PREFIX) else ""
 
 
 def stream_path(encoded: bytes, max_bytes: int, field: str = "path") -> str:

@@ -13,31 +13,12 @@ from durable_streams_cluster.api.interface import (
     StreamService,
     Watch,
 )
+from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.routing.listing import merge_listings
 from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_proto.slots import SlotMap
-
-MAX_CACHED_PATHS = 16_384
-MAX_CACHED_PATH_CHARS = 256
-
-
-class _RouteCache(dict[str, StreamService]):
-    """The service for each recently used path. A hit costs neither a hash of the routing key nor a Python call."""
-
-    def __init__(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
-        super().__init__()
-        self._slots = slots
-        self._shards = shards
-
-    def __missing__(self, path: str) -> StreamService:
-        service = self._shards[self._slots.shard_of(path)]
-        if len(path) <= MAX_CACHED_PATH_CHARS:
-            if len(self) >= MAX_CACHED_PATHS:
-                self.clear()
-            self[path] = service
-        return service
 
 
 class Router:
@@ -60,7 +41,7 @@ class Router:
             raise ValueError(f"cannot route to {slots.shard_count} shards with {len(shards)} stream services")
         self.slots = slots
         self.shards = shards
-        self._routes = _RouteCache(slots, shards)
+        self._routes = PathCache[str, StreamService](lambda path: shards[slots.shard_of(path)])
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID known here for the shard of ``path``."""

@@ -10,7 +10,7 @@ import pytest
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api.paths import MAX_CACHED_PATH_BYTES
+from durable_streams_cluster.common.path_cache import MAX_CACHED_PATH_LENGTH
 from durable_streams_cluster.http_server.connection import MAX_AWAITED_BODY_BYTES
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
@@ -153,7 +153,7 @@ async def test_pipelined_appends_need_no_tasks() -> None:
 
 async def test_uncached_path_needs_no_task() -> None:
     async with serve_fast_path() as world:
-        for path in ("new", "p" * MAX_CACHED_PATH_BYTES):
+        for path in ("new", "p" * MAX_CACHED_PATH_LENGTH):
             await start_append(world, post(b"x").replace(b"/s ", b"/%s " % path.encode()))
             assert not world.server.state.tasks
             assert world.streams.pending.pop()[0].path == path

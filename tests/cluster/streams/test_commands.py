@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.grpc_api.codec import PathValidator
+from durable_streams_cluster.grpc_api.codec import create_path_validator
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
 from durable_streams_cluster.routing.messages import Write, encode
 from durable_streams_cluster.streams import commands
@@ -38,7 +38,7 @@ NOT_SUBMITTABLE = [DeleteWithoutRow("s"), *(command for command in COMMANDS if i
 
 
 def make_guard(streams: Mock) -> LinkGuard:
-    return LinkGuard(streams, PathValidator(Limits()), Limits(), Metrics())
+    return LinkGuard(streams, create_path_validator(Limits()), Limits(), Metrics())
 
 
 def test_every_command_has_a_row() -> None:
