@@ -16,7 +16,7 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json, media_type
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
+from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted, StreamClosed, TypeMismatch
 from durable_streams_cluster.streams.view import Record
 
 
@@ -301,6 +301,18 @@ async def resolve_fork_content_type(streams: "StreamService", path: str, source:
         if isinstance(info, StreamInfo):
             return info.content_type
     return DEFAULT_CONTENT_TYPE
+
+
+async def check_json_append(
+    streams: "StreamService", path: str
+) -> NotFound | SoftDeleted | StreamClosed | TypeMismatch | None:
+    """Return the rejection that takes precedence over the invalid JSON body of an append, if any (PROTOCOL 5.2)."""
+    info = await streams.head(path)
+    if not isinstance(info, StreamInfo):
+        return info
+    if info.closed:
+        return StreamClosed(info.next_offset)
+    return None if info.is_json else TypeMismatch(info.content_type)
 
 
 class StreamService(ReadSource, Protocol):

@@ -13,7 +13,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.path_cache import PathCache
-from durable_streams_cluster.grpc_api.errors import encode_write_rejection
+from durable_streams_cluster.grpc_api.errors import encode_rejection
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import (
     Append,
@@ -327,7 +327,7 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
         case Updated() | SlotsAssigned() | SlotsConflict():
             raise AssertionError("unexpected outcome: no RPC proposes a maintenance command")
         case _:
-            return encode_write_rejection(outcome)
+            return encode_rejection(outcome)
 
 
 def encode_write_responses(results: Iterable[tuple[int, Outcome | pb.Error]]) -> pb.WriteResponseBatch:

@@ -132,11 +132,13 @@ def _encode_cluster_error(error: ClusterError) -> Error:
     )
 
 
-def encode_write_rejection(outcome: Rejected) -> Error:
-    """Convert a write that the state machine rejected to an ``Error`` (PROTOCOL 5)."""
+def encode_rejection(outcome: Rejected | ReadRejected, at: ReadStart | None = None) -> Error:
+    """Convert a rejected write or read to an ``Error`` (PROTOCOL 5, 8). Pass ``at`` if the read may have ``before``."""
     match outcome:
-        case NotFound() | SoftDeleted():
-            return _encode_missing_stream(outcome)
+        case NotFound():
+            return Error(code=Error.NOT_FOUND, message="no stream at this path: create it first")
+        case SoftDeleted():
+            return Error(code=Error.DELETED, message="this stream was deleted; its forks still need its data")
         case ConfigMismatch(field):
             message = f"stream already exists with a different {field}"
             return Error(code=Error.CONFIG_MISMATCH, message=message, field=field)
@@ -181,23 +183,8 @@ def encode_write_rejection(outcome: Rejected) -> Error:
             return Error(code=Error.SOURCE_DELETED, message="the source stream was deleted", field="fork.source")
         case ForkRejected(field, rule):
             return Error(code=Error.BAD_REQUEST, message=f"{field} {rule}", field=field)
-
-
-def encode_read_rejection(outcome: ReadRejected, at: ReadStart | None = None) -> Error:
-    """Convert a rejected read to an ``Error`` (PROTOCOL 5.6, 8)."""
-    match outcome:
-        case NotFound() | SoftDeleted():
-            return _encode_missing_stream(outcome)
         case BadOffset():
-            message = "offset was not issued by this stream"
-            return Error(code=Error.BAD_REQUEST, message=message, field="offset")
+            return Error(code=Error.BAD_REQUEST, message="offset was not issued by this stream", field="offset")
         case OffsetGone(first_offset):
             field, message = describe_gone_offset(at)
             return Error(code=Error.OFFSET_GONE, message=message, field=field, offset=str(first_offset))
-
-
-def _encode_missing_stream(outcome: NotFound | SoftDeleted) -> Error:
-    if isinstance(outcome, NotFound):
-        return Error(code=Error.NOT_FOUND, message="no stream at this path: create it first")
-    message = "this stream was deleted; its forks still need its data"
-    return Error(code=Error.DELETED, message=message)

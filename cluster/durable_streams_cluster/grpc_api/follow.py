@@ -23,7 +23,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded, Shut
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
-from durable_streams_cluster.grpc_api.errors import encode_error, encode_read_rejection
+from durable_streams_cluster.grpc_api.errors import encode_error, encode_rejection
 from durable_streams_cluster.grpc_api.fields import check_fields
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -422,7 +422,7 @@ class FollowCall:
             result = await pending
             if isinstance(result, Page):
                 return None if read.cursor.is_cancelled else self._budget.admit(result)
-            error = encode_read_rejection(result)
+            error = encode_rejection(result)
         except ClusterError as reason:
             error = encode_error(reason)
         self._fail(read, error)

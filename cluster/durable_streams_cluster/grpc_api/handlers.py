@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar, cast
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.api.interface import Page, StreamInfo, StreamService, resolve_fork_content_type
+from durable_streams_cluster.api.interface import (
+    Page,
+    StreamInfo,
+    StreamService,
+    check_json_append,
+    resolve_fork_content_type,
+)
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import Unavailable
@@ -20,12 +26,7 @@ from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import WriteOperation
 from durable_streams_cluster.grpc_api.control_link import ControlHandlers, ControlService
-from durable_streams_cluster.grpc_api.errors import (
-    NOT_JOINED,
-    RpcFailure,
-    encode_read_rejection,
-    encode_write_rejection,
-)
+from durable_streams_cluster.grpc_api.errors import NOT_JOINED, RpcFailure, encode_rejection
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
@@ -36,7 +37,6 @@ from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.streams.commands import Append, Create, Fork, WriteCommand
-from durable_streams_cluster.streams.outcomes import StreamClosed, TypeMismatch
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -188,7 +188,7 @@ class StreamsHandlers:
         """Return a stream's metadata."""
         result = await self._joined.streams.head(request.path)
         if not isinstance(result, StreamInfo):
-            raise RpcFailure(encode_read_rejection(result))
+            raise RpcFailure(encode_rejection(result))
         return codec.encode_head(result)
 
     async def list_streams(self, request: pb.ListRequest, principal: Principal) -> pb.ListResponse:
@@ -203,7 +203,7 @@ class StreamsHandlers:
         at, limit = codec.decode_read_start(request), codec.decode_read_limit(request)
         result = await self._joined.streams.read(request.path, at, max_bytes, limit=limit)
         if not isinstance(result, Page):
-            raise RpcFailure(encode_read_rejection(result, at))
+            raise RpcFailure(encode_rejection(result, at))
         page = self.budget.admit(result)
         self._metrics.read_bytes += page.size
         return codec.encode_page(page)
@@ -315,13 +315,8 @@ class StreamsHandlers:
 
     async def _reject_invalid_json(self, path: str, error: BadRequest) -> NoReturn:
         """Raise ``error``, or one that has priority over it: missing, closed or non-JSON stream (PROTOCOL 5.2)."""
-        result = await self._joined.streams.head(path)
-        if not isinstance(result, StreamInfo):
-            raise RpcFailure(encode_read_rejection(result))
-        if result.closed:
-            raise RpcFailure(encode_write_rejection(StreamClosed(result.next_offset)))
-        if not result.is_json:
-            raise RpcFailure(encode_write_rejection(TypeMismatch(result.content_type)))
+        if (rejection := await check_json_append(self._joined.streams, path)) is not None:
+            raise RpcFailure(encode_rejection(rejection))
         raise error
 
     def submit(self, command: WriteCommand, traceparent: str = "") -> WriteFuture:

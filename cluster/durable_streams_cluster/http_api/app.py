@@ -11,7 +11,12 @@ from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import StreamInfo, StreamService, resolve_fork_content_type
+from durable_streams_cluster.api.interface import (
+    StreamInfo,
+    StreamService,
+    check_json_append,
+    resolve_fork_content_type,
+)
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.principal import Principal
@@ -205,9 +210,7 @@ class HttpApp:
             origin = self._origin(scope, headers, mount)
             request = Request(method, raw_path, scope["query_string"], headers, origin, scope, receive, meter.send)
             response = await self._dispatch(api, request, meter)
-        except BadRequest as error:
-            response = responses.bad_request(error)
-        except ClusterError as error:
+        except (BadRequest, ClusterError) as error:
             response = responses.from_error(error)
         except RequestRejected as error:
             response = error.response
@@ -244,9 +247,7 @@ class HttpApp:
         try:
             headers = h.index(scope["headers"])
             return await self._openapi.response(self._origin(scope, headers, mount), headers)
-        except BadRequest as error:
-            return responses.bad_request(error)
-        except Overloaded as error:
+        except (BadRequest, Overloaded) as error:
             return responses.from_error(error)
 
     def _serve_console(self, raw_path: bytes, scope: Scope, mount: bytes) -> Response | None:
@@ -293,10 +294,10 @@ class HttpApp:
         try:
             command = await self._decode(requests.decode_append, principal, body, path, headers, body, self._limits)
         except BadRequest as error:
-            rejection = await self._check_stream_state(path, headers) if error.code == INVALID_JSON else None
+            rejection = await check_json_append(self._streams, path) if error.code == INVALID_JSON else None
             if rejection is None:
                 raise
-            return rejection
+            return responses.from_rejection(rejection, h.producer(headers, self._limits))
         try:
             outcome = await self._streams.submit(command)
         except ClusterError as error:
@@ -356,19 +357,6 @@ class HttpApp:
 
     def _body_budget(self, principal: Principal) -> BodyBudget:
         return self._unauthenticated_bodies if principal.is_anonymous and self.auth.is_enabled else self._bodies
-
-    async def _check_stream_state(self, path: str, headers: Headers) -> Response | None:
-        """Return the rejection that takes precedence over an invalid body, if any.
-
-        A missing stream, a closed stream and a content type mismatch are reported first (PROTOCOL 5.2).
-        """
-        info = await self._streams.head(path)
-        if not isinstance(info, StreamInfo):
-            return responses.from_read_rejection(info)
-        producer = h.producer(headers, self._limits)
-        if info.closed:
-            return responses.closed(info.next_offset, producer)
-        return None if info.is_json else responses.type_mismatch(info.content_type, producer)
 
     async def read_body(self, request: Request, principal: Principal, *, is_forwarded: bool = False) -> bytes:
         """Read and decompress the whole body, within the size limit, the timeout and the limit on buffered bodies."""

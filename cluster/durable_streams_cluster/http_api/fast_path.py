@@ -182,10 +182,8 @@ class FastPath:
             return
         try:
             response = self.complete_append(unwrap_result(result), command, size)
-        except ClusterError as error:
+        except (BadRequest, ClusterError) as error:  # A remote cluster applies its own validation.
             response = responses.from_append_error(error, command)
-        except BadRequest as error:  # A remote cluster applies its own validation.
-            response = responses.bad_request(error)
         except Exception as error:
             request.fail(error)
             return
@@ -248,13 +246,11 @@ class FastPath:
         self._read_seconds.observe((self._metrics.monotonic_ns() - started_ns) / 1e9)
 
     def _fail_read(self, request: FastRequest, error: Exception) -> None:
-        match error:
-            case ClusterError():
-                self._respond(request, "GET", responses.from_error(error))
-            case BadRequest():  # From content negotiation, or from a remote cluster's own validation.
-                self._respond(request, "GET", responses.bad_request(error))
-            case _:
-                request.fail(error)
+        # BadRequest comes from content negotiation, or from a remote cluster's own validation.
+        if isinstance(error, BadRequest | ClusterError):
+            self._respond(request, "GET", responses.from_error(error))
+        else:
+            request.fail(error)
 
     async def read(self, path: str, read: ReadRequest) -> Response:
         """Return the response to a catch-up read. Raises ClusterError or BadRequest."""

@@ -40,6 +40,7 @@ from durable_streams_cluster.streams.outcomes import (
     ProducerBadStart,
     ProducerFenced,
     ProducerGap,
+    Rejected,
     SeqRegression,
     SlotsAssigned,
     SlotsConflict,
@@ -140,18 +141,22 @@ def bad_request(error: BadRequest) -> Response:
     return problem(status, error.code, f"{error.field} {error.rule}", headers, field=error.field)
 
 
-def from_append_error(error: ClusterError, append: Append) -> Response:
+def from_append_error(error: BadRequest | ClusterError, append: Append) -> Response:
     """Build the response to an append that failed with ``error``."""
     return from_error(error, append.producer, plain_append=append.producer is None and bool(append.body))
 
 
-def from_error(error: ClusterError, producer: Producer | None = None, *, plain_append: bool = False) -> Response:
+def from_error(
+    error: BadRequest | ClusterError, producer: Producer | None = None, *, plain_append: bool = False
+) -> Response:
     """Build the response to a request that failed with ``error``.
 
     503 guarantees that nothing was stored. After an unknown outcome, producer appends and idempotent requests
     (including a close without a body) get 504 and can be retried. A plain append gets 409 instead, because the official
     clients retry after a 5xx and would store it twice.
     """
+    if isinstance(error, BadRequest):
+        return bad_request(error)
     if isinstance(error, Unauthenticated | Forbidden):
         return _auth_error(error)
     if isinstance(error, Overloaded):
@@ -249,26 +254,36 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return response
         case Created():
             return created(outcome, location)
-        case Deleted():
-            return Response(204, [*COMMON])
         case MetadataReplaced(version):
             return Response(204, [*COMMON, metadata_version(version)])
         case LeaseRenewed(duration_ms):
             return Response(204, [*COMMON, lease_duration(duration_ms)])
-        case Updated() | SlotsAssigned() | SlotsConflict():
+        case Deleted() | Updated() | SlotsAssigned() | SlotsConflict():
             return Response(204, [*COMMON])
-        case NotFound() | SoftDeleted():
-            return _missing_stream(outcome, creating=append is None and bool(location))
+        case SoftDeleted() if append is None and location:
+            return problem(409, "deleted", "the stream at this path was deleted, but its forks still need its data")
+        case _:
+            return from_rejection(outcome, append.producer if append is not None else None)
+
+
+def from_rejection(rejection: Rejected, producer: Producer | None = None) -> Response:
+    """Build the response to a rejected command. ``producer`` is that of an append."""
+    no_retry = _no_retry_headers(producer)
+    match rejection:
+        case NotFound():
+            return problem(404, "not_found", "no stream at this path: create it with PUT")
+        case SoftDeleted():
+            return problem(410, "deleted", "this stream was deleted; its forks still need its data")
         case ConfigMismatch(field):
             return problem(409, "config_mismatch", f"stream already exists with a different {field}", field=field)
         case StreamClosed(tail):
-            return closed(tail, append.producer if append is not None else None)
+            return problem(409, "stream_closed", "this stream is closed", (CLOSED, next_offset(tail), *no_retry))
         case TypeMismatch(expected):
-            return type_mismatch(expected, append.producer if append is not None else None)
+            message = f"the stream holds {expected}"  # The SDK parses the content type from this text.
+            return problem(409, "content_type_mismatch", message, no_retry, field="Content-Type")
         case SeqRegression(last):
             message = f"Stream-Seq must be greater than {last.decode('latin-1')!r}"
-            producer_headers = no_retry_headers(append.producer if append is not None else None)
-            return problem(409, "sequence_regression", message, producer_headers, field="Stream-Seq")
+            return problem(409, "sequence_regression", message, no_retry, field="Stream-Seq")
         case OffsetMismatch(tail):
             headers = (next_offset(tail), offset_etag(tail))
             return problem(412, "offset_mismatch", f"If-Match does not match the tail offset {tail}", headers)
@@ -292,8 +307,11 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             )
             message = f"producer sequence gap: expected {expected}, received {received}"
             return problem(409, "sequence_gap", message, seqs, expected=expected, received=received)
-        case LeaseExpired():
-            return _lease_expired(outcome, append.producer if append is not None else None)
+        case LeaseExpired(tail, is_closed):
+            # After a 403, the official clients would claim a new epoch and continue the run that has ended.
+            position = (CLOSED, next_offset(tail)) if is_closed else (next_offset(tail),)
+            effect = "the stream is closed" if is_closed else "this producer epoch is fenced"
+            return problem(409, "lease_expired", f"the writer lease has expired, and {effect}", (*position, *no_retry))
         case LeaseNotHeld():
             return problem(409, "lease_not_held", "the writer lease was never acquired, or was released")
         case TooManyLeases(limit):
@@ -315,7 +333,7 @@ def from_read_rejection(rejection: ReadRejected, at: ReadStart | None = None, *,
     """
     match rejection:
         case NotFound() | SoftDeleted():
-            return _missing_stream(rejection, creating=False)
+            return from_rejection(rejection)
         case BadOffset():
             return problem(400, "bad_request", f"{field} was not issued by this stream", field=field)
         case OffsetGone(first):
@@ -323,34 +341,7 @@ def from_read_rejection(rejection: ReadRejected, at: ReadStart | None = None, *,
             return problem(410, "offset_gone", message, (first_offset(first),), field=field)
 
 
-def _missing_stream(outcome: NotFound | SoftDeleted, *, creating: bool) -> Response:
-    if isinstance(outcome, NotFound):
-        return problem(404, "not_found", "no stream at this path: create it with PUT")
-    if creating:
-        return problem(409, "deleted", "the stream at this path was deleted, but its forks still need its data")
-    return problem(410, "deleted", "this stream was deleted; its forks still need its data")
-
-
-def closed(tail: Offset, producer: Producer | None) -> Response:
-    """Build the response to an append to a closed stream, given the stream's final offset."""
-    headers = (CLOSED, next_offset(tail), *no_retry_headers(producer))
-    return problem(409, "stream_closed", "this stream is closed", headers)
-
-
-def _lease_expired(outcome: LeaseExpired, producer: Producer | None) -> Response:
-    """Build a 409. After a 403, the official clients would claim a new epoch and continue the run that has ended."""
-    headers = (*([CLOSED] if outcome.closed else []), next_offset(outcome.next_offset), *no_retry_headers(producer))
-    effect = "the stream is closed" if outcome.closed else "this producer epoch is fenced"
-    return problem(409, "lease_expired", f"the writer lease has expired, and {effect}", headers)
-
-
-def type_mismatch(expected: str, producer: Producer | None) -> Response:
-    """Build the response to an append whose content type differs from the stream's type, ``expected``."""
-    message = f"the stream holds {expected}"  # The SDK parses the content type from this text.
-    return problem(409, "content_type_mismatch", message, no_retry_headers(producer), field="Content-Type")
-
-
-def no_retry_headers(producer: Producer | None) -> tuple[Header, ...]:
+def _no_retry_headers(producer: Producer | None) -> tuple[Header, ...]:
     """Return the headers that tell a producer that a 409 is not a sequence gap, so that a retry cannot succeed.
 
     Without them, the official client assumes an expected sequence number of 0 and retries forever in a tight loop.
