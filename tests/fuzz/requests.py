@@ -11,7 +11,7 @@ from random import Random
 from urllib.parse import quote, unquote_to_bytes
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
-from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest
+from durable_streams_cluster.api.validation import MAX_LIST_LIMIT, MAX_READ_COUNT, BadRequest
 from durable_streams_cluster.common.limits import (
     MAX_FINAL_MESSAGE_BYTES,
     MAX_LEASE_MS,
@@ -219,7 +219,7 @@ def check_list(data: bytes) -> None:
     except BadRequest as error:
         assert_client_error(error)
         return
-    assert 1 <= request.limit <= requests.MAX_LIST_LIMIT
+    assert 1 <= request.limit <= MAX_LIST_LIMIT
     low, high = keys.listing_range(request.prefix, request.after)
     for path in {
         request.prefix or "b",

@@ -40,6 +40,10 @@ EXPIRES_AT_LIMIT_MS = 253_402_300_800_000
 MAX_READ_COUNT = 10_000
 """The maximum value of the read parameters ``tail`` and ``limit``."""
 
+DEFAULT_LIST_LIMIT = 100
+MAX_LIST_LIMIT = 1000
+"""The maximum number of streams in one page of a listing."""
+
 _CONTENT_TYPE = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+/[!#$%&'*+.^_`|~0-9A-Za-z-]+[ \t]*(;[\x20-\x7e\t]*)?")
 _CONTROL = re.compile("[\x00-\x1f\x7f]")
 _JSON_STRING = re.compile(r'("[^"\\]*+(?:\\.[^"\\]*+)*+")')
@@ -173,6 +177,15 @@ def parse_offset(text: str, field: str, rule: str) -> Offset:
 
 
 # --------------------------------------------------------------------------------------------------------------- reads
+
+
+def parse_read_offset(text: str) -> Offset | OffsetSentinel:
+    """Parse the ``offset`` parameter of a read (PROTOCOL 8)."""
+    if text == "-1":
+        return OffsetSentinel.START
+    if text == "now":
+        return OffsetSentinel.NOW
+    return parse_offset(text, "offset", f"must be -1, now, or an offset of this stream: {offsets.FORMAT_HINT}")
 
 
 def resolve_read_start(

@@ -9,7 +9,7 @@ from typing import Any
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadStart, StreamInfo
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.validation import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT, BadRequest
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.path_cache import PathCache
@@ -40,9 +40,6 @@ from durable_streams_cluster.streams.outcomes import (
     Updated,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
-
-DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT = 100, 1000
-"""Default and maximum page size of the ``List`` RPC."""
 
 SmallWrite = pb.DeleteRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
 """The write requests that are decoded at once, because they need neither a thread nor a stream's metadata."""
@@ -223,7 +220,7 @@ def decode_read_start(request: pb.ReadRequest | pb.FollowStart) -> ReadStart:
     if isinstance(request, pb.ReadRequest) and request.HasField("before"):
         before = _decode_offset(request.before, "before")
     return validation.resolve_read_start(
-        _decode_read_offset(request.offset),
+        validation.parse_read_offset(request.offset or "-1"),
         tail=request.tail if request.HasField("tail") else None,
         before=before,
         since_ms=request.since_ms if request.HasField("since_ms") else None,
@@ -234,17 +231,6 @@ def decode_read_start(request: pb.ReadRequest | pb.FollowStart) -> ReadStart:
 def decode_read_limit(request: pb.ReadRequest | pb.FollowStart) -> int | None:
     """Return the number of messages at which a page ends, or None if only its size limits it."""
     return validation.validate_read_limit(request.limit) if request.HasField("limit") else None
-
-
-def _decode_read_offset(text: str) -> Offset | OffsetSentinel:
-    """Parse the start offset of a read (PROTOCOL 8)."""
-    if text in ("", OffsetSentinel.START.value):
-        return OffsetSentinel.START
-    if text == OffsetSentinel.NOW.value:
-        return OffsetSentinel.NOW
-    return validation.parse_offset(
-        text, "offset", f"must be -1, now, or an offset of this stream: {offsets.FORMAT_HINT}"
-    )
 
 
 def validate_list_request(prefix: str, after: str, limit: int) -> int:

@@ -312,12 +312,10 @@ def fork_offset(headers: Headers) -> Offset | None:
         BadRequest: The value is not an offset.
     """
     value = headers.get(b"stream-fork-offset")
-    if value is None:
+    if value is None or value == b"now":
         return None
     if value == b"-1":
         return offsets.START
-    if value == b"now":
-        return None
     return validation.parse_offset(
         value.decode("latin-1"), "Stream-Fork-Offset", "must be an offset of the source stream"
     )

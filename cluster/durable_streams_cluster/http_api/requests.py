@@ -12,7 +12,7 @@ import msgspec
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.interface import OffsetSentinel, ReadStart, Since, Tail
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.validation import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT, BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.common.limits import RESERVED_PREFIX, Limits
 from durable_streams_cluster.http_api import event_source, paths
@@ -30,9 +30,6 @@ from durable_streams_cluster.streams.commands import (
 )
 from durable_streams_cluster.streams.offsets import Offset
 
-DEFAULT_LIST_LIMIT = 100
-MAX_LIST_LIMIT = 1000
-"""The maximum number of streams in one listing response."""
 _RARE_APPEND_HEADERS = frozenset({b"if-match", b"stream-closed", b"stream-lease", b"stream-seq"})
 """Headers of ``decode_append`` that most appends lack. One check for all is cheaper than parsing each."""
 
@@ -110,9 +107,7 @@ def decode_fork(headers: Headers, roots: Iterable[bytes], limits: Limits) -> For
     source = headers.get(b"stream-forked-from")
     sub_offset = h.integer(headers, b"stream-fork-sub-offset", "Stream-Fork-Sub-Offset")
     if source is None:
-        for name in ("Stream-Fork-Offset", "Stream-Fork-Sub-Offset"):
-            if name.lower().encode() in headers:
-                raise BadRequest(name, "requires Stream-Forked-From")
+        _reject_headers(headers, ("Stream-Fork-Offset", "Stream-Fork-Sub-Offset"), "requires Stream-Forked-From")
         return None
     return Fork(paths.source_path(source, roots, limits.max_path_bytes), h.fork_offset(headers), sub_offset or 0)
 
@@ -284,7 +279,7 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
     view = params.get("view")
     if view is not None and live is not ReadMode.CATCH_UP:
         raise BadRequest("view", "cannot be combined with a live mode")
-    offset = _parse_offset(params.get("offset"))
+    offset = validation.parse_read_offset(params.get("offset", "-1"))
     has_credentials = b"authorization" in headers or b"cookie" in headers
     request = ReadRequest(
         offset,
@@ -358,13 +353,3 @@ def decode_list(query: bytes) -> ListRequest:
     if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > MAX_LIST_LIMIT:
         raise BadRequest("limit", f"must be a number from 1 to {MAX_LIST_LIMIT}")
     return ListRequest(params.get("prefix", ""), params.get("after", ""), int(limit))
-
-
-def _parse_offset(text: str | None) -> Offset | OffsetSentinel:
-    if text is None or text == "-1":
-        return OffsetSentinel.START
-    if text == "now":
-        return OffsetSentinel.NOW
-    return validation.parse_offset(
-        text, "offset", f"must be -1, now, or an offset of this stream: {offsets.FORMAT_HINT}"
-    )

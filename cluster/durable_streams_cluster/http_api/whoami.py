@@ -3,6 +3,7 @@
 from functools import partial
 from typing import Literal
 
+from durable_streams_cluster.api.validation import EXPIRES_AT_LIMIT_MS
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.scopes import OPERATIONS
 from durable_streams_cluster.common.version import __version__
@@ -13,8 +14,6 @@ from durable_streams_cluster.http_api.openapi.whoami import SECTION
 from durable_streams_cluster.http_api.responses import Response
 
 PATH = b"/v1/whoami"
-_YEAR_10000_MS = 253_402_300_800_000
-"""RFC 3339 cannot express this time or a later one, so such an expiry is reported as none."""
 
 
 def build_whoami_routes(host: ExtensionHost, *, server_kind: Literal["node", "gateway"]) -> HttpRoutes:
@@ -27,7 +26,8 @@ def build_whoami_routes(host: ExtensionHost, *, server_kind: Literal["node", "ga
                 "authEnabled": host.auth.is_enabled,
                 "anonymous": principal.is_anonymous,
                 "name": principal.name,
-                "expiresAt": format_time(int(expires_at_ms)) if expires_at_ms < _YEAR_10000_MS else None,
+                # RFC 3339 cannot express a later time, so such an expiry is reported as none.
+                "expiresAt": format_time(int(expires_at_ms)) if expires_at_ms < EXPIRES_AT_LIMIT_MS else None,
                 "scopes": scopes.texts,
                 "admin": scopes.is_admin,
                 "grants": {operation: scopes.granted_paths(operation) for operation in OPERATIONS},

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
-from durable_streams_cluster.api.validation import MAX_READ_COUNT
+from durable_streams_cluster.api.validation import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT, MAX_READ_COUNT
 from durable_streams_cluster.common.limits import (
     MAX_FINAL_MESSAGE_BYTES,
     MAX_LEASE_MS,
@@ -32,7 +32,6 @@ from durable_streams_cluster.http_api.openapi.model import (
     one_of,
     record,
 )
-from durable_streams_cluster.http_api.requests import DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT
 
 OFFSET_PATTERN = "[0-9]{16}_[0-9]{16}"
 OFFSET = matching(OFFSET_PATTERN)
