@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from durable_streams_cluster.http_api import headers as h
-from durable_streams_cluster.http_api.push import push_extension
+from durable_streams_cluster.http_api.push import PUSH_KEY
 
 CLIENT = ("10.0.0.1", 1234)
 COMMON_HEADERS = frozenset(h.COMMON)
@@ -52,7 +52,7 @@ class Exchange:
             "query_string": self.query,
             "headers": self.headers,
             "client": CLIENT,
-            "extensions": push_extension(self._push) if self.supports_push else {},
+            PUSH_KEY: self._push if self.supports_push else None,
         }
 
     def start(self, app: Any, root_path: str = "") -> None:

@@ -7,6 +7,7 @@
 - ``write_once``: a write-once holder for a dependency that is created after its consumers.
 - ``work_queue``: a concurrency limit that is fair to small jobs.
 - ``path_cache``: a bounded cache of values that are computed from a path.
+- ``asgi``: the types of the ASGI interface.
 - ``text``: truncation of client-supplied text for errors and logs.
 - ``version``: the server's version.
 

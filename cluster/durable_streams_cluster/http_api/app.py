@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import types
-from collections.abc import Awaitable, Callable, Generator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Any, TypeVar, cast
@@ -22,6 +22,7 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.auth.scopes import Operation
+from durable_streams_cluster.common.asgi import Message, Receive, Scope, Send
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
@@ -51,11 +52,6 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import user_metadata
 from durable_streams_cluster.streams.commands import Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
-
-Scope = MutableMapping[str, Any]
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
 
 log = logging.getLogger(__name__)
 
@@ -422,7 +418,7 @@ class HttpApp:
 
     async def _read(self, request: Request, path: str, principal: Principal) -> Response | None:
         read = requests.decode_read(request.query, request.headers, principal)
-        return await self.read(path, read, request.scope, request.receive, request.send)
+        return await self.read(path, read, request)
 
     async def _head(self, _request: Request, path: str, _principal: Principal) -> Response:
         return await self.head(path, with_user_metadata=True)
@@ -453,14 +449,12 @@ class HttpApp:
                 headers.append(responses.LEASE_EXPIRED)
         return Response(200, headers)
 
-    async def read(
-        self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive, send: Send
-    ) -> Response | None:
+    async def read(self, path: str, request: ReadRequest, http_request: Request) -> Response | None:
         """Serve an authorized read. Return None if the response was already sent or the client is gone."""
         if request.live is ReadMode.LONG_POLL:
-            return await self.live.long_poll(path, request, scope, receive)
+            return await self.live.long_poll(path, request, http_request)
         if request.live is ReadMode.SSE:
-            return await self.live.sse(path, request, scope, receive, send)
+            return await self.live.sse(path, request, http_request)
         if request.view is not None:
             if request.view not in self._views:
                 raise BadRequest("view", f"is unknown; available views: {', '.join(self._views) or 'none'}")

@@ -4,23 +4,20 @@ An API cannot serve a request itself. It only names one of its declared routes. 
 request, charges it to the principal's rate limit and authorizes it, and only then calls the route's handler.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from urllib.parse import parse_qsl
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.principal import Principal
+from durable_streams_cluster.common.asgi import Receive, Send
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.openapi.model import Section
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response, problem
-
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
 
 T = TypeVar("T")
 
@@ -129,9 +126,7 @@ class ExtensionHost(Protocol):
         """
         ...
 
-    async def read(
-        self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive, send: Send
-    ) -> Response | None:
+    async def read(self, path: str, request: ReadRequest, http_request: Request) -> Response | None:
         """Serve an authorized catch-up or live read. Return None if the response was sent or the client is gone."""
         ...
 

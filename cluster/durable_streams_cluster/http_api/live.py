@@ -2,9 +2,9 @@
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from collections.abc import Callable
 from random import Random
-from typing import Any, Self
+from typing import Self
 
 from msgspec.structs import replace
 
@@ -13,22 +13,21 @@ from durable_streams_cluster.api.interface import Page, ReadSource
 from durable_streams_cluster.api.live_cursor import LiveCursor
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
+from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import caching, event_source, pages, responses, sse
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
+from durable_streams_cluster.http_api.extensions import Request
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.metering import mark_live_read
 from durable_streams_cluster.http_api.pages import PageRenderer
-from durable_streams_cluster.http_api.push import SsePusher, get_push
+from durable_streams_cluster.http_api.push import PUSH_KEY, SsePusher
 from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.telemetry.metrics import Metrics
 
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
 SetDisconnectCallback = Callable[[Callable[[], None] | None], None]
 """Sets or clears the function to call when the client disconnects. If it already has, the call is immediate."""
 
@@ -128,13 +127,11 @@ class LiveReads:
 
     # ---------------------------------------------------------------------------------------------------- long-poll
 
-    async def long_poll(
-        self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive
-    ) -> Response | None:
+    async def long_poll(self, path: str, request: ReadRequest, http_request: Request) -> Response | None:
         """Return available data, or wait for an append, the close or the timeout (PROTOCOL 5.7)."""
         deadline_ms = self._deadline_ms(self._limits.long_poll_timeout_s, request.principal)
         at_start = waited = False
-        with request.principal.live_read(), self._open_reader(path, request, scope, receive, "long-poll") as reader:
+        with request.principal.live_read(), self._open_reader(path, request, http_request, "long-poll") as reader:
             while True:
                 page = await reader.read(self._budget.page_bytes())
                 if not isinstance(page, Page):
@@ -174,7 +171,7 @@ class LiveReads:
             headers += responses.start_headers(page)
         if page.closed:
             if not waited:
-                client = scope.get("client")
+                client = http_request.scope.get("client")
                 await self._throttle.throttle(client[0] if client else "", path, self._clock.monotonic_ms())
             headers.append(responses.CLOSED)
         else:
@@ -183,17 +180,16 @@ class LiveReads:
 
     # ---------------------------------------------------------------------------------------------------------- SSE
 
-    async def sse(
-        self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive, send: Send
-    ) -> Response | None:
+    async def sse(self, path: str, request: ReadRequest, http_request: Request) -> Response | None:
         """Stream pages until the SSE lifetime ends, each in one write with its control event (PROTOCOL 5.8).
 
         If the server provides a ``Push``, new data is written directly while the reader waits at the tail (see
         ``SsePusher``).
         """
         deadline_ms = self._deadline_ms(self._limits.sse_lifetime_s, request.principal)
+        send = http_request.send
         keep_alive_ms = int(self._limits.sse_keepalive_s * 1000)
-        with request.principal.live_read(), self._open_reader(path, request, scope, receive, "sse") as reader:
+        with request.principal.live_read(), self._open_reader(path, request, http_request, "sse") as reader:
             result = await reader.read(self._budget.page_bytes())
             if not isinstance(result, Page):
                 return responses.from_read_rejection(result, field=request.start_field)
@@ -203,7 +199,8 @@ class LiveReads:
                 return _end_of_stream(page)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page, request)})
             encode_event = sse.first_event if request.reports_start else sse.event
-            pusher = SsePusher(get_push(scope), self._budget, self._clock, self._metrics, self.cursor(request.cursor))
+            push = http_request.scope.get(PUSH_KEY)
+            pusher = SsePusher(push, self._budget, self._clock, self._metrics, self.cursor(request.cursor))
             # Sent once. It also resets the longer delay that an earlier overload may have set.
             retry = event_source.RETRY if request.is_event_source else b""
             while True:
@@ -257,11 +254,9 @@ class LiveReads:
         """Return the monotonic deadline of a read that starts now, capped at the principal's expiry."""
         return self._clock.monotonic_ms() + int(min(1000 * duration_s, principal.remaining_ms(self._clock.wall_ms())))
 
-    def _open_reader(
-        self, path: str, request: ReadRequest, scope: Mapping[str, Any], receive: Receive, mode: str
-    ) -> "_Reader":
-        mark_live_read(scope)
-        reader = _Reader(self._streams, path, request, scope, receive, self._open_reads, self._metrics, mode)
+    def _open_reader(self, path: str, request: ReadRequest, http_request: Request, mode: str) -> "_Reader":
+        mark_live_read(http_request.scope)
+        reader = _Reader(self._streams, path, request, http_request, self._open_reads, self._metrics, mode)
         if self._draining:
             reader.cancel()
         return reader
@@ -285,16 +280,15 @@ class _Reader(LiveCursor):
         streams: ReadSource,
         path: str,
         request: ReadRequest,
-        scope: Mapping[str, Any],
-        receive: Receive,
+        http_request: Request,
         open_reads: "dict[int, _Reader]",
         metrics: Metrics,
         mode: str,
     ) -> None:
         super().__init__(streams, path, request.at, request.limit)
         self.is_disconnected = False
-        self._set_disconnect_callback: SetDisconnectCallback | None = scope.get(ON_DISCONNECT_KEY)
-        self._receive = receive
+        self._set_disconnect_callback: SetDisconnectCallback | None = http_request.scope.get(ON_DISCONNECT_KEY)
+        self._receive = http_request.receive
         self._open_reads = open_reads
         self._metrics = metrics
         self._mode = mode

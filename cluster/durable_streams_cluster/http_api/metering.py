@@ -1,13 +1,12 @@
 """The status and latency metrics of requests on the ASGI path. The fast path records its own."""
 
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from collections.abc import Awaitable, Mapping, MutableMapping
 from typing import Any, cast
 
+from durable_streams_cluster.common.asgi import Message, Send
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 _LIVE_READ_KEY = "durable-streams.is_live_read"
-
-Message = MutableMapping[str, Any]
 
 
 class RequestMeter:
@@ -19,7 +18,7 @@ class RequestMeter:
 
     __slots__ = ("_metrics", "_scope", "_send", "_started_ns", "route")
 
-    def __init__(self, metrics: Metrics, scope: Mapping[str, Any], send: Callable[[Message], Awaitable[None]]) -> None:
+    def __init__(self, metrics: Metrics, scope: Mapping[str, Any], send: Send) -> None:
         self._metrics = metrics
         self._scope = scope
         self._send = send

@@ -7,13 +7,14 @@ Each request runs in its own task, because the node must be able to cancel it. T
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterator, MutableMapping
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.asgi import Message, Receive, Scope, Send
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.http_api import cors, responses
@@ -23,10 +24,6 @@ from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.telemetry.metrics import Metrics
 
-Scope = MutableMapping[str, Any]
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 MAX_SEND_BYTES = MIB

@@ -1,7 +1,6 @@
 """Direct delivery to an SSE reader at the tail: each page that its ``LiveCursor`` pushes is written at once."""
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page
@@ -16,18 +15,8 @@ Push = Callable[[bytes], bool]
 Returns False without writing if the client has disconnected or has not read the previous data.
 """
 
-_EXTENSION = "durable-streams.push"
-
-
-def push_extension(push: Push) -> dict[str, dict[object, object]]:
-    """Return the ASGI scope extensions through which ``http_server`` provides a ``Push``."""
-    return {_EXTENSION: {"push": push}}
-
-
-def get_push(scope: Mapping[str, Any]) -> Push | None:
-    """Return the request's ``Push``, or None if the server does not provide one."""
-    push: Push | None = scope.get("extensions", {}).get(_EXTENSION, {}).get("push")
-    return push
+PUSH_KEY = "durable-streams.push"
+"""The ASGI scope key under which ``http_server`` provides a ``Push``."""
 
 
 class SsePusher:

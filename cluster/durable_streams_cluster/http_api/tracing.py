@@ -3,11 +3,12 @@
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from durable_streams_cluster.common.asgi import Message, Receive, Scope, Send
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.fast_path import FastRequest
 
 if TYPE_CHECKING:
-    from durable_streams_cluster.http_api.app import HttpApp, Message, Receive, Scope, Send
+    from durable_streams_cluster.http_api.app import HttpApp
     from durable_streams_cluster.telemetry.otel import Span, SpanFactory
 
 ROUTE = f"{paths.PREFIX.decode()}{{path}}"
@@ -32,7 +33,7 @@ class TracedApp:
             # If the fast path declines, this span never ends and is not exported; ASGI starts its own.
             return self._app.begin(_TracedRequest(request, span) if span.is_recording() else request)
 
-    async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request (ASGI 3) inside a span."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
@@ -40,7 +41,7 @@ class TracedApp:
         raw_path = scope.get("raw_path") or scope["path"].encode()
         span = self._start_span(scope["method"], scope["scheme"], raw_path, scope["headers"])
 
-        async def traced_send(message: "Message") -> None:
+        async def traced_send(message: Message) -> None:
             if message["type"] == "http.response.start":
                 _record_status(span, message["status"])
             await send(message)

@@ -21,7 +21,7 @@ from durable_streams_cluster.http_api.cors import restrict_origin
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.live import ON_DISCONNECT_KEY
-from durable_streams_cluster.http_api.push import push_extension
+from durable_streams_cluster.http_api.push import PUSH_KEY
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
 """An ASGI 3 application, with any types for scope, receive and send."""
@@ -189,7 +189,7 @@ class Exchange(msgspec.Struct, eq=False):
             "raw_path": self.raw_path,
             "query_string": self.query,
             "headers": [*self.headers.items(), *self.repeated_headers],
-            "extensions": push_extension(self.push),
+            PUSH_KEY: self.push,
         }
         if not (self.more_body or self.body):  # Otherwise the application must call ``receive`` to drain the body.
             scope[ON_DISCONNECT_KEY] = self.set_disconnect_callback

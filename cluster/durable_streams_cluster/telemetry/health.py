@@ -5,19 +5,15 @@ returns 503 while any readiness check fails, which diverts traffic without causi
 check with details meant for operators, so do not expose this listener publicly.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, MutableMapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
 from urllib.parse import parse_qs
 
+from durable_streams_cluster.common.asgi import Receive, Scope, Send
 from durable_streams_cluster.telemetry.metrics import CONTENT_TYPE, Metric, Metrics, gauge
 
 Check = Callable[[], tuple[bool, str]]
 """A health check that returns whether it passed and a short detail. It runs on every probe and must not block."""
 
-Scope = MutableMapping[str, Any]
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
 
 _TEXT = "text/plain; charset=utf-8"
 _SECURITY_HEADERS = [

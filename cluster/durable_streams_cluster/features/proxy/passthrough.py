@@ -9,6 +9,7 @@ import asyncio
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
 from durable_streams_cluster.api.live_cursor import LiveCursor
 from durable_streams_cluster.auth.principal import Principal
+from durable_streams_cluster.common.asgi import Receive, Send
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress import allowlist
@@ -21,15 +22,7 @@ from durable_streams_cluster.features.proxy.errors import proxy_error
 from durable_streams_cluster.features.proxy.manager import ResponseManager
 from durable_streams_cluster.features.proxy.metadata import CreateRejectedError, ResponseOutcome, body_path
 from durable_streams_cluster.features.proxy.routes import METHODS, ProxyApi, require_proxy_scope
-from durable_streams_cluster.http_api.extensions import (
-    ExtensionHost,
-    HttpApi,
-    Receive,
-    Request,
-    ResponseAborted,
-    Route,
-    Send,
-)
+from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, Request, ResponseAborted, Route
 from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.telemetry.metrics import Metrics
 

@@ -2,10 +2,11 @@
 
 from contextlib import closing
 
+from durable_streams_cluster.common.asgi import Send
 from durable_streams_cluster.egress.client import UpstreamResponse
 from durable_streams_cluster.egress.errors import UpstreamError
 from durable_streams_cluster.egress.headers import RawHeaders
-from durable_streams_cluster.http_api.extensions import ResponseAborted, Send
+from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.responses import Header
 from durable_streams_proto.proxy_headers import PREFIX, is_reserved
 

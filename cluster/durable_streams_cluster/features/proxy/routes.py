@@ -6,6 +6,7 @@ from uuid import UUID
 from durable_streams_cluster.auth.credential_ref import PROXY_SECRET_CREDENTIAL
 from durable_streams_cluster.auth.principal import PolicyEpoch, Principal, UsageCounters
 from durable_streams_cluster.auth.scopes import ADMIN, PROXY, Scopes
+from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Forbidden
 from durable_streams_cluster.config.proxy import ProxyConfig
@@ -26,7 +27,7 @@ from durable_streams_cluster.features.proxy.metadata import (
 )
 from durable_streams_cluster.features.proxy.signed_urls import SignatureStatus
 from durable_streams_cluster.http_api import requests
-from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, Message, Request, RequestRejected, Route
+from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, Request, RequestRejected, Route
 from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.http_api.requests import ReadMode
 from durable_streams_cluster.http_api.responses import CLOSED, Header, Response, integer_header
@@ -162,7 +163,7 @@ class ProxyApi:
                 message = {**message, "headers": [*message["headers"], *_describe_recording(metadata.start, outcome)]}
             await request.send(message)
 
-        response = await self._host.read(body_path(response_id), read_request, request.scope, request.receive, send)
+        response = await self._host.read(body_path(response_id), read_request, request._replace(send=send))
         if response is None:
             return None
         return await self._add_metadata_headers(response, response_id, metadata)

@@ -112,9 +112,9 @@ class AwarenessHandler:
 
     async def _get(self, request: Request, room: str, read_request: requests.ReadRequest) -> Response | None:
         if read_request.live is ReadMode.SSE:
-            return await self._live.sse(room, read_request, request.scope, request.receive, request.send)
+            return await self._live.sse(room, read_request, request)
         if read_request.live is ReadMode.LONG_POLL:
-            response = await self._live.long_poll(room, read_request, request.scope, request.receive)
+            response = await self._live.long_poll(room, read_request, request)
         else:
             response = pages.response(
                 await self._rooms.read(room, read_request.at), read_request, self._clock.wall_ms()

@@ -127,7 +127,7 @@ class YjsApi:
         read_request = requests.decode_read(to_read_query(query, "long-poll"), request.headers, principal)
         if read_request.live is requests.ReadMode.CATCH_UP:
             return await self._read_catch_up(request, document, read_request)
-        return await self._host.read(document.log_path, read_request, request.scope, request.receive, request.send)
+        return await self._host.read(document.log_path, read_request, request)
 
     async def _read_catch_up(
         self, request: Request, document: Document, read_request: requests.ReadRequest
