@@ -138,7 +138,7 @@ class HttpApp:
             cache_all_pages=cache_all_pages,
         )
         self.begin = self._fast_path.begin
-        """The fast-path entry point; see ``FastPathHandler``."""
+        """The fast-path entry point; see ``FastPath.begin``."""
         self.live = LiveReads(streams, self.budget, limits, clock, rng, metrics, cache_all_pages=cache_all_pages)
         auth.on_change(self.live.reauthenticate)
         all_routes = [extension(self) for extension in extensions]

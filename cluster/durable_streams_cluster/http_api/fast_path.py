@@ -27,7 +27,6 @@ from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
-from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
@@ -43,35 +42,17 @@ INLINE_DECODE_BYTES = 256 * 1024
 class FastRequest(Protocol):
     """A completely received request in which no header is repeated, with the methods to respond to it."""
 
-    @property
-    def connection_scope(self) -> Mapping[str, Any]:
-        """The part of the ASGI scope that all requests of the connection share."""
-        ...
-
-    @property
-    def method(self) -> str:
-        """The method, in upper case."""
-        ...
-
-    @property
-    def raw_path(self) -> bytes:
-        """The percent-encoded path."""
-        ...
-
-    @property
-    def query(self) -> bytes:
-        """The query string."""
-        ...
-
-    @property
-    def headers(self) -> Headers:
-        """The headers, by lower-case name."""
-        ...
-
-    @property
-    def body(self) -> bytes | bytearray:
-        """The whole body."""
-        ...
+    connection_scope: Mapping[str, Any]
+    """The part of the ASGI scope that all requests of the connection share."""
+    method: str
+    """The method, in upper case."""
+    raw_path: bytes
+    """The percent-encoded path."""
+    query: bytes
+    headers: dict[bytes, bytes]
+    """The headers, by lower-case name."""
+    body: bytes | bytearray
+    """The whole body."""
 
     def respond(self, status: int, headers: Sequence[tuple[bytes, bytes]], body: bytes) -> None:
         """Send a complete response, framed by its headers. Do nothing if the client has disconnected."""
@@ -83,14 +64,6 @@ class FastRequest(Protocol):
 
     def fail(self, error: Exception) -> None:
         """Log the error and respond with 500 and the request ID of the log record."""
-        ...
-
-
-class FastPathHandler(Protocol):
-    """An application with a fast path."""
-
-    def begin(self, request: FastRequest) -> bool:
-        """Accept the request and respond now or later, or return False without side effects to fall back to ASGI."""
         ...
 
 
@@ -127,7 +100,7 @@ class FastPath:
         """Strong references to the reads that could not be answered immediately."""
 
     def begin(self, request: FastRequest) -> bool:
-        """Handle the request if it qualifies; see :class:`FastPathHandler`."""
+        """Accept the request and respond now or later, or return False without side effects to fall back to ASGI."""
         if request.method == "POST":
             return self._begin_append(request)
         return request.method == "GET" and self._begin_read(request)

@@ -26,7 +26,7 @@ from durable_streams_cluster.common.limits import KIB, MIB, Limits, Unauthentica
 from durable_streams_cluster.http_api.app import reject_origin
 from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICATED_KEY, certificate_names
 from durable_streams_cluster.http_api.cors import is_forbidden_write
-from durable_streams_cluster.http_api.fast_path import FastPathHandler
+from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.http_api.responses import problem
 from durable_streams_cluster.http_server.exchange import App, Exchange, ResponseState
 from durable_streams_cluster.http_server.request_head import is_valid_host, split_target, without_upgrade
@@ -275,7 +275,7 @@ class Connection(asyncio.Protocol):
         self.active_exchange: Exchange | None = None
         self.pipeline: deque[Exchange] = deque()
         self.pending_exchange: Exchange | None = None
-        self.fast_path: FastPathHandler | None = cast("FastPathHandler", app) if hasattr(app, "begin") else None
+        self.fast_path: Callable[[FastRequest], bool] | None = getattr(app, "begin", None)
         self.is_rejected = False
         self.has_upgrade_offer = False
         self.queued_headers = 0
@@ -644,7 +644,7 @@ class Connection(asyncio.Protocol):
         ):
             self.server_state.metrics.count_cors_rejection(exchange.method)
             app, needs_asgi = reject_origin, True
-        if needs_asgi or self.fast_path is None or not self.fast_path.begin(exchange):
+        if needs_asgi or self.fast_path is None or not self.fast_path(exchange):
             task = self.loop.create_task(exchange.run_asgi(app))
             self.server_state.tasks.add(task)
             task.add_done_callback(self.server_state.tasks.discard)

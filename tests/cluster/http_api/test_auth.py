@@ -1,6 +1,8 @@
 """Authentication, authorization and rate limits of the HTTP API."""
 
 import json
+from collections.abc import Mapping
+from typing import Any
 
 import pytest
 
@@ -206,9 +208,11 @@ class FakeFastRequest:
     """A ``FastRequest`` that records its response statuses."""
 
     def __init__(self, exchange: Exchange) -> None:
-        scope = self.connection_scope = exchange.scope()
+        scope = exchange.scope()
+        self.connection_scope: Mapping[str, Any] = scope
         self.method, self.raw_path, self.query = scope["method"], scope["raw_path"], scope["query_string"]
-        self.headers, self.body = dict(scope["headers"]), b"x"
+        self.headers = dict(scope["headers"])
+        self.body: bytes | bytearray = b"x"
         self.statuses: list[int] = []
 
     def respond(self, status: int, *_: object) -> None:
