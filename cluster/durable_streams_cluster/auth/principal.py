@@ -1,8 +1,9 @@
 """The authenticated caller and its authorization checks. The current time is always an argument."""
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
 from durable_streams_cluster.auth.rate_limit import RateLimiter
@@ -16,64 +17,42 @@ MAX_QUOTED_SCOPE_CHARS = 1100
 """An error truncates a longer required scope. The limit fits the longest unescaped path."""
 
 
+@dataclass(eq=False, slots=True)
 class PolicyEpoch:
     """The period between two changes of the policy or of an issuer's keys."""
 
-    __slots__ = ("has_ended",)
-
-    def __init__(self) -> None:
-        self.has_ended = False
-        """Whether the principals authenticated in this epoch must authenticate again."""
+    has_ended: bool = False
+    """Whether the principals authenticated in this epoch must authenticate again."""
 
 
+@dataclass(eq=False, slots=True)
 class UsageCounters:
     """Usage totals of all principals of one policy entry since the process started."""
 
-    __slots__ = ("append_bytes", "requests")
-
-    def __init__(self) -> None:
-        self.requests = 0
-        self.append_bytes = 0
+    requests: int = 0
+    append_bytes: int = 0
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class Principal:
     """An authenticated caller. Its credentials are verified once, and its scopes are checked on every request."""
 
-    __slots__ = (
-        "_counters",
-        "_epoch",
-        "credential",
-        "expires_at_ms",
-        "is_anonymous",
-        "name",
-        "rate_limiter",
-        "scopes",
-    )
+    scopes: Scopes
+    _epoch: PolicyEpoch
+    _counters: UsageCounters
+    expires_at_ms: float = NO_EXPIRY
+    """Expiry time, in Unix milliseconds."""
+    rate_limiter: RateLimiter | None = None
+    """The principal's rate limiter, or None if it has no traffic limits."""
+    name: str | None = None
+    """None if authentication is disabled."""
+    credential: CredentialRef = ANONYMOUS_CREDENTIAL
+    """The reference to store with anything that acts later on this principal's authority."""
+    is_anonymous: bool = field(init=False)
+    """Whether the caller presented no credentials, so that responses to it are public."""
 
-    def __init__(
-        self,
-        scopes: Scopes,
-        epoch: PolicyEpoch,
-        counters: UsageCounters,
-        expires_at_ms: float = NO_EXPIRY,
-        rate_limiter: RateLimiter | None = None,
-        *,
-        name: str | None = None,
-        credential: CredentialRef = ANONYMOUS_CREDENTIAL,
-    ) -> None:
-        """Initialize the principal. ``name`` is None if authentication is disabled."""
-        self.scopes = scopes
-        self._epoch = epoch
-        self._counters = counters
-        self.expires_at_ms = expires_at_ms
-        """Expiry time, in Unix milliseconds."""
-        self.rate_limiter = rate_limiter
-        """The principal's rate limiter, or None if it has no traffic limits."""
-        self.credential = credential
-        """The reference to store with anything that acts later on this principal's authority."""
-        self.is_anonymous = credential == ANONYMOUS_CREDENTIAL
-        """Whether the caller presented no credentials, so that responses to it are public."""
-        self.name = name
+    def __post_init__(self) -> None:
+        self.is_anonymous = self.credential == ANONYMOUS_CREDENTIAL
 
     def owner(self) -> str | None:
         """Return the owner to record for a stream that this principal creates. A gateway itself owns nothing."""
@@ -107,17 +86,9 @@ class Principal:
         self._counters.requests += requests
         self._counters.append_bytes += append_bytes
 
-    @contextmanager
-    def live_read(self) -> Iterator[None]:
+    def live_read(self) -> AbstractContextManager[None]:
         """Count the block against the limit of live reads. Raises Overloaded if the limit is reached."""
-        if self.rate_limiter is None:
-            yield
-            return
-        self.rate_limiter.begin_live_read()
-        try:
-            yield
-        finally:
-            self.rate_limiter.end_live_read()
+        return nullcontext() if self.rate_limiter is None else self.rate_limiter.live_read()
 
     def remaining_ms(self, now_ms: int) -> float:
         """Return the milliseconds until the principal expires. A policy change can invalidate it sooner."""

@@ -4,6 +4,8 @@ Each rate limit is a token bucket that may go into debt. An append that exceeds 
 accepted, and later appends are rejected until the debt is repaid.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import ceil
 
 import msgspec
@@ -73,8 +75,9 @@ class RateLimiter:
         """Return whether all rate limits have refilled, so that a new limiter would allow no more than this one."""
         return all(bucket.is_full(now_ms) for bucket in (self._requests, self._heartbeats, self._bytes))
 
-    def begin_live_read(self) -> None:
-        """Register a new live read.
+    @contextmanager
+    def live_read(self) -> Iterator[None]:
+        """Count the block as an open live read.
 
         Raises:
             Overloaded: The principal has reached its limit of live reads.
@@ -83,10 +86,10 @@ class RateLimiter:
         if limit is not None and self.live_reads >= limit:
             raise Overloaded(f"too many concurrent live reads: the limit is {limit}", 5)
         self.live_reads += 1
-
-    def end_live_read(self) -> None:
-        """Unregister a live read that has ended."""
-        self.live_reads -= 1
+        try:
+            yield
+        finally:
+            self.live_reads -= 1
 
 
 class _TokenBucket:

@@ -44,11 +44,14 @@ def test_supports_rate_below_one_per_second() -> None:
 
 def test_limits_concurrent_live_reads() -> None:
     limiter = RateLimiter(PrincipalLimits(live_reads=1), 0)
-    limiter.begin_live_read()
-    with pytest.raises(Overloaded, match="concurrent live reads: the limit is 1"):
-        limiter.begin_live_read()
-    limiter.end_live_read()
-    limiter.begin_live_read()
+    with (
+        limiter.live_read(),
+        pytest.raises(Overloaded, match="concurrent live reads: the limit is 1"),
+        limiter.live_read(),
+    ):
+        pass
+    with limiter.live_read():
+        assert limiter.live_reads == 1
 
 
 def test_unset_limits_are_not_enforced() -> None:
