@@ -67,12 +67,6 @@ class ClosedPollThrottle:
         self._polls[key] = (count + 1, now_ms)
         return min(MAX_CLOSED_POLL_DELAY_S, CLOSED_POLL_DELAY_STEP_S * max(0, count + 1 - CLOSED_POLL_BURST))
 
-    async def throttle(self, host: str, path: str, now_ms: int) -> None:
-        """Sleep for :meth:`delay_s`."""
-        delay_s = self.delay_s(host, path, now_ms)
-        if delay_s:
-            await asyncio.sleep(delay_s)
-
 
 class LiveReads:
     """Serves and tracks the long-poll and SSE reads of one application."""
@@ -172,7 +166,8 @@ class LiveReads:
         if page.closed:
             if not waited:
                 client = http_request.scope.get("client")
-                await self._throttle.throttle(client[0] if client else "", path, self._clock.monotonic_ms())
+                if delay_s := self._throttle.delay_s(client[0] if client else "", path, self._clock.monotonic_ms()):
+                    await asyncio.sleep(delay_s)
             headers.append(responses.CLOSED)
         else:
             headers.append((b"stream-cursor", self.cursor(request.cursor).encode()))

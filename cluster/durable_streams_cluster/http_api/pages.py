@@ -101,6 +101,7 @@ def listing(page: Listing) -> Response:
 
 
 def _listing_entry(info: ListedStream) -> dict[str, object]:
+    """Describe a stream, without the fields that do not apply to it."""
     entry: dict[str, object] = {
         "path": info.path,
         "contentType": info.content_type,
@@ -111,21 +112,13 @@ def _listing_entry(info: ListedStream) -> dict[str, object]:
         "metadata": msgspec.Raw(info.user_metadata),
         "metadataVersion": info.metadata_version,
         "createdAt": format_sortable_time(info.created_at_ms),
+        "lastAppendAt": None if info.last_append_at_ms is None else format_sortable_time(info.last_append_at_ms),
+        "leaseExpired": info.lease_expired or None,
+        "ttlSeconds": info.ttl_s,
+        "expiresAt": None if info.expires_at_ms is None else format_time(info.expires_at_ms),
+        "forkedFrom": info.forked_from,
+        "forkOffset": None if info.fork_offset is None else str(info.fork_offset),
+        "forkCount": info.fork_count or None,
+        "shard": info.shard,
     }
-    if info.last_append_at_ms is not None:
-        entry["lastAppendAt"] = format_sortable_time(info.last_append_at_ms)
-    if info.lease_expired:
-        entry["leaseExpired"] = True
-    if info.ttl_s is not None:
-        entry["ttlSeconds"] = info.ttl_s
-    if info.expires_at_ms is not None:
-        entry["expiresAt"] = format_time(info.expires_at_ms)
-    if info.forked_from is not None:
-        entry["forkedFrom"] = info.forked_from
-    if info.fork_offset is not None:
-        entry["forkOffset"] = str(info.fork_offset)
-    if info.fork_count:
-        entry["forkCount"] = info.fork_count
-    if info.shard is not None:
-        entry["shard"] = info.shard
-    return entry
+    return {name: value for name, value in entry.items() if value is not None}

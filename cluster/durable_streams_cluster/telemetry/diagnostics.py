@@ -9,6 +9,7 @@ import platform
 import resource
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Mapping
 from types import FrameType
 
@@ -89,22 +90,17 @@ def _package_versions() -> dict[str, str]:
 def task_report() -> str:
     """Return the stack traces of up to ``MAX_TASKS`` asyncio tasks, and of all threads."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
-    lines: list[str] = []
     all_tasks = asyncio.all_tasks()
-    lines.append(f"{len(all_tasks)} tasks")
+    lines = [f"{len(all_tasks)} tasks"]
     for task in itertools.islice(all_tasks, MAX_TASKS):
         lines += [f"task {task.get_name()}", *map(_format_frame, task.get_stack(limit=STACK_DEPTH))]
     for ident, top_frame in sys._current_frames().items():
-        frame: FrameType | None = top_frame
-        lines.append(f"thread {names.get(ident, ident)}")
-        for _ in range(STACK_DEPTH):
-            if frame is not None:
-                lines.append(_format_frame(frame))
-                frame = frame.f_back
+        frames = itertools.islice(traceback.walk_stack(top_frame), STACK_DEPTH)
+        lines += [f"thread {names.get(ident, ident)}", *(_format_frame(frame) for frame, _ in frames)]
     return "".join(f"{line}\n" for line in lines)
 
 
 def _format_frame(frame: FrameType) -> str:
-    # The traceback module fails on frames that have no line number, so format the frame here.
+    # The formatter of the traceback module fails on frames that have no line number, so format the frame here.
     code = frame.f_code
     return f"  {code.co_filename}:{frame.f_lineno or '?'} {code.co_qualname}"
