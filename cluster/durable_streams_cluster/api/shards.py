@@ -85,11 +85,18 @@ class ControlCalls(Protocol):
     """A gateway's calls to any node, which executes them like requests to its own API."""
 
     async def call(
-        self, method: Method[Request, Response], request: Request, *, timeout_s: float, may_repeat: bool = False
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        *,
+        timeout_s: float,
+        may_repeat: bool = False,
+        is_rejection: Callable[[Response], bool] = lambda _: False,
     ) -> Response:
         """Call a method. With ``may_repeat``, send it again if its response is lost.
 
-        It raises like ``ShardCalls.call``.
+        It raises like ``ShardCalls.call``. After a lost response, it raises ``OutcomeUnknown`` instead of returning a
+        response that satisfies ``is_rejection``, because the earlier attempt may have taken effect.
         """
         ...
 

@@ -43,19 +43,22 @@ class ControlClient:
         self._client = ShardClient(ANY_SHARD, nodes, dial, limits, metrics, is_only_shard=True, cache_bytes=0)
 
     async def call(
-        self, method: Method[Request, Response], request: Request, *, timeout_s: float, may_repeat: bool = False
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        *,
+        timeout_s: float,
+        may_repeat: bool = False,
+        is_rejection: Callable[[Response], bool] = lambda _: False,
     ) -> Response:
-        """Call a method. With ``may_repeat``, send it again if its response is lost.
-
-        It raises like ``ShardCalls.call``.
-        """
+        """Call a method. See ``ControlCalls.call`` for the arguments and the errors."""
         now_s = asyncio.get_running_loop().time
         deadline_s, attempts = now_s() + timeout_s, 0
         lost: OutcomeUnknown | None = None
         while True:
             attempts += 1
             try:
-                return await self._client.call(method, request, timeout_s=deadline_s - now_s())
+                response = await self._client.call(method, request, timeout_s=deadline_s - now_s())
             except (Forbidden, Unauthenticated) as error:  # The gateway's client is not at fault.
                 raise lost or Unavailable(f"{TOKEN_REJECTED}: {error}; nothing was stored") from None
             except ClusterError as error:
@@ -63,6 +66,10 @@ class ControlClient:
                 is_safe = isinstance(error, ShuttingDown) or (may_repeat and error is lost)
                 if not is_safe or attempts == MAX_ATTEMPTS or now_s() + RETRY_DELAY_S >= deadline_s:
                     raise lost or error from None  # A later error says nothing about an earlier attempt.
+            else:
+                if lost is not None and is_rejection(response):
+                    raise lost
+                return response
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def query(self, method: Method[Request, Response], request: Request, *, timeout_s: float) -> Response:

@@ -182,7 +182,13 @@ class GatewaySubscriptions(_Forwarder):
         return (await self._calls.query(method, arguments, timeout_s=self._timeout_s)).unwrap()
 
     async def _write(self, name: str, method: Method[A, _Reply[T]], arguments: A, idempotency_key: str = "") -> T:
-        reply = await self._calls.call(method, arguments, timeout_s=self._timeout_s, may_repeat=bool(idempotency_key))
+        reply = await self._calls.call(
+            method,
+            arguments,
+            timeout_s=self._timeout_s,
+            may_repeat=bool(idempotency_key),
+            is_rejection=lambda reply: reply.rejection is not None,
+        )
         return reply.unwrap()
 
 

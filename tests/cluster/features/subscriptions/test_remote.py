@@ -12,10 +12,11 @@ import grpc
 import pytest
 
 from durable_streams_client import tokens
+from durable_streams_client.types import StreamAck
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.authenticator import Authenticator, Credentials
 from durable_streams_cluster.auth.policy import parse
-from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.features.subscriptions.authorization import delegate
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
@@ -127,6 +128,27 @@ async def test_gateway_returns_the_same_bytes_as_the_node() -> None:
         await check(204, make_request("release", "sub", lease, valid_token, key="ack"))
         await check(409, make_request("release", "sub", lease, valid_token, key="other"))
         await check(204, make_request("delete", **ADA))
+
+
+async def test_outcome_stays_unknown_if_a_repeated_ack_is_fenced(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serve_node(make_authenticator()) as (node, target), connect_gateway(target) as remote:
+        principal = OnBehalfOf(**ADA)
+        await remote.handle(make_request("create", "sub", pull_spec(lease_ttl_ms=600_000), **ADA))
+        await remote.api.link("sub", ["c"], principal)
+        await node.write("c", 1)
+        grant = await remote.api.claim("sub", "first", principal, "first claim")
+        ack = node.api.ack
+
+        async def ack_and_lose_response(*arguments: Any, done: bool) -> bool:
+            await ack(*arguments, done=done)
+            await node.write("c", 2)
+            await node.api.claim("sub", "second", principal, "second claim")
+            raise OutcomeUnknown("the response was lost")
+
+        monkeypatch.setattr(node.api, "ack", ack_and_lose_response)
+        with pytest.raises(OutcomeUnknown):
+            await remote.api.ack(grant.lease, [StreamAck("c", grant.streams[0].tail)], "ack", done=True)
+        assert (await remote.api.get("sub", principal)).streams[0].offset == grant.streams[0].tail
 
 
 @pytest.mark.slow
