@@ -62,8 +62,6 @@ class DurableStreamError(Exception):
     """Whether the request had no effect and may succeed later."""
     maybe_applied = False
     """Whether the request may have taken effect."""
-    rejection: "Rejection | None" = None
-    """The server's exact reason, if a subscription rejected the request."""
 
 
 class BadRequestError(DurableStreamError):
@@ -411,28 +409,6 @@ class PostgresNotReadyError(RuntimeError):
     """A test PostgreSQL server failed to initialize or to start. The message quotes the end of its log."""
 
 
-@dataclass(frozen=True, slots=True)
-class Rejection:
-    """A subscription's rejection of a request. See ``SubscriptionError`` in subscriptions.proto."""
-
-    code: str
-    message: str
-    holder: str | None = None
-    generation: int | None = None
-
-    def to_error(self, default: DurableStreamError) -> DurableStreamError:
-        """Return the exception for this code, or ``default`` if the code has no class of its own."""
-        error = default
-        if self.code == "ALREADY_CLAIMED":
-            error = ClaimedError(self.message, str(self.holder or ""))
-        elif self.code in _REJECTIONS:
-            error = _REJECTIONS[self.code](self.message)
-        elif isinstance(error, BadRequestError):
-            error.code = self.code.lower()
-        error.rejection = self
-        return error
-
-
 _REJECTIONS: Mapping[str, type[SubscriptionError]] = {
     "SUBSCRIPTION_NOT_FOUND": SubscriptionNotFoundError,
     "SUBSCRIPTION_ALREADY_EXISTS": SubscriptionExistsError,
@@ -440,3 +416,19 @@ _REJECTIONS: Mapping[str, type[SubscriptionError]] = {
     "NO_PENDING_WORK": NoWorkError,
     "FENCED": WorkLostError,
 }
+
+
+def decode_subscription_error(
+    code: str, message: str, holder: str | None, default: DurableStreamError
+) -> DurableStreamError:
+    """Return the exception for a subscription's error code, or ``default`` if the code has no class of its own.
+
+    See ``SubscriptionError`` in subscriptions.proto for the codes. ``holder`` names the worker that has the claim.
+    """
+    if code == "ALREADY_CLAIMED":
+        return ClaimedError(message, str(holder or ""))
+    if code in _REJECTIONS:
+        return _REJECTIONS[code](message)
+    if isinstance(default, BadRequestError):
+        default.code = code.lower()
+    return default

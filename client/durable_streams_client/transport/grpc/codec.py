@@ -246,13 +246,8 @@ def decode_error(message: pb.Error) -> DurableStreamError:
     if not message.detail.Unpack(detail):
         return error
     codes = subscriptions_pb2.SubscriptionError.Code
-    rejection = errors.Rejection(
-        codes.Name(detail.code) if detail.code in codes.values() else "UNSPECIFIED",
-        message.message,
-        detail.holder if detail.HasField("holder") else None,
-        detail.generation if detail.HasField("generation") else None,
-    )
-    return rejection.to_error(error)
+    code = codes.Name(detail.code) if detail.code in codes.values() else "UNSPECIFIED"
+    return errors.decode_subscription_error(code, message.message, detail.holder, error)
 
 
 def _decode_code(message: pb.Error) -> DurableStreamError:

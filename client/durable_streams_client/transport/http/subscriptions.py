@@ -211,5 +211,5 @@ def _decode_error(response: codec.Response) -> errors.DurableStreamError:
         return errors.DurableStreamError(f"the server responded {response.status}; does it support subscriptions?")
     if code == errors.OutcomeUnknownError.code:
         return errors.OutcomeUnknownError(message)
-    rejection = errors.Rejection(code, message, error.get("current_holder"), error.get("generation"))
-    return rejection.to_error(_STATUS_ERRORS.get(response.status, errors.SubscriptionError)(message))
+    default = _STATUS_ERRORS.get(response.status, errors.SubscriptionError)(message)
+    return errors.decode_subscription_error(code, message, error.get("current_holder"), default)
