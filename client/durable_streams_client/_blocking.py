@@ -61,8 +61,9 @@ class Consumer(Wrapper[consumer.Consumer]):
     stream. After a ``break`` or an interrupt, iterating again continues with the next item.
 
     The consumer retries transient failures on other nodes. Iteration raises ``StreamNotFoundError`` if the stream is
-    missing or was replaced, ``RetentionGoneError`` if the offset is no longer retained, and ``UnavailableError`` after
-    ``retry_timeout_s`` seconds of failures.
+    missing, ``RetentionGoneError`` if the offset is no longer retained, and ``UnavailableError`` after
+    ``retry_timeout_s`` seconds of failures. If the stream was deleted and created again, it raises one of the first
+    two.
     """
 
     def __init__(self, loop: LoopThread, inner: consumer.Consumer) -> None:

@@ -128,7 +128,7 @@ class Checkpoint:
 
 
 class Checkpoints(NamedTuple):
-    """The checkpoints of a whole cluster, which together are consistent."""
+    """The checkpoints of all shards, which together are consistent."""
 
     cluster: str
     """The cluster ID or, with several shards, the deployment ID."""

@@ -70,7 +70,7 @@ _Action = Callable[[argparse.Namespace], Coroutine[None, None, str]]
 
 def configure(parser: CommandParser) -> None:
     """Add the ``admin`` commands that talk to a running cluster. The server package adds the offline ones."""
-    parser.define(None, "Inspect a cluster, change its members and back it up.", _EPILOG)
+    parser.define(None, "Inspect a deployment, change its members and back it up.", _EPILOG)
 
     def add_action(name: str, summary: str, description: str) -> CommandParser:
         child = parser.add_command(name, summary)
@@ -120,7 +120,7 @@ def _configure_backup(parser: CommandParser) -> None:
         "--keep",
         metavar="N",
         type=argtypes.positive_int,
-        help="afterwards, delete all but the newest N backups of this cluster",
+        help="afterwards, delete all but the newest N backups of this deployment",
     )
     _add_options(create)
     common.add_output_option(add_action("list", "list the backups", "List the backups."))

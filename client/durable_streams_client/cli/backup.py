@@ -19,9 +19,10 @@ DEFAULT_RATE = 50 * 2**20
 NICENESS = 10
 """The process's niceness. These commands may run on a node's machine, where appends take priority."""
 
-DESCRIPTION = "Back up a whole cluster to a directory or an S3-compatible bucket."
+DESCRIPTION = "Back up a whole deployment to a directory or an S3-compatible bucket."
 CREATE = """\
-Back up a running cluster through any node or gateway. The backup contains every write acknowledged before it started.
+Back up a running deployment through any node or gateway. The backup contains every write acknowledged before it
+started.
 Files that an earlier backup of the same node contains are not read or stored again. With several shards, the backup
 covers all of them, and the command or the gateway connects to a member of each.
 """

@@ -63,7 +63,7 @@ examples:
 
 def register(root: CommandParser) -> None:
     """Add the ``bench`` command."""
-    root.add_command("bench", "measure a cluster's throughput and latency", _configure)
+    root.add_command("bench", "measure a deployment's throughput and latency", _configure)
 
 
 def _configure(parser: CommandParser) -> None:

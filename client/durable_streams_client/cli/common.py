@@ -59,7 +59,7 @@ def add_connection_options(
         "--target",
         metavar="HOST:GRPC,..." if grpc_only else "HOST:GRPC,...|URL",
         type=parse_target,
-        help=f"the cluster's address (default {TARGET_ENV}, else {DEFAULT_TARGET})",
+        help=f"the addresses of nodes or gateways (default {TARGET_ENV}, else {DEFAULT_TARGET})",
     )
     parser.add_argument(
         "--token",

@@ -71,7 +71,7 @@ def build_parser() -> CommandParser:
     root.add_argument("-V", "--version", action="version", version=f"%(prog)s {version('durable-streams-cluster')}")
     for module in (streams, import_export, bench, subscriptions, postgres, token, completion):
         module.register(root)
-    root.add_command("admin", "inspect a cluster, change its members, back it up", _configure_admin)
+    root.add_command("admin", "inspect a deployment, change its members, back it up", _configure_admin)
     for entry_point in entry_points(group=ENTRY_POINT_GROUP):
         entry_point.load()(root)
     return root

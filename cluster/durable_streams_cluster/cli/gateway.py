@@ -1,4 +1,4 @@
-"""``durable-streams gateway``: serve HTTP and gRPC in front of a remote cluster, with one or more worker processes."""
+"""``durable-streams gateway``: serve HTTP and gRPC in front of remote nodes, with one or more worker processes."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +13,7 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.schema import Address
 
 _DESCRIPTION = """\
-Run a gateway, which serves the Durable Streams protocol over HTTP in front of a remote cluster.
+Run a gateway, which serves the Durable Streams protocol over HTTP in front of remote nodes.
 With --grpc, it also serves SDK clients that cannot reach the nodes.
 
 A gateway is stateless, so you can run any number of them behind a load balancer. It follows each stream from the

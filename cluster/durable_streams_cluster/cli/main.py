@@ -13,7 +13,7 @@ from durable_streams_client.cli.parser import CommandParser
 def register(root: CommandParser) -> None:
     """Add the server's commands to the command tree."""
     root.add_command("serve", "run a node", _lazy("serve", "configure_serve"))
-    root.add_command("gateway", "run an HTTP gateway in front of a remote cluster", _lazy("gateway"))
+    root.add_command("gateway", "run an HTTP gateway in front of remote nodes", _lazy("gateway"))
     cluster = root.add_command("cluster", "run a local development cluster")
     cluster.define(None, "Run a local development cluster.")
     cluster.add_command("up", "run a cluster on this machine", _lazy("devcluster.command"))

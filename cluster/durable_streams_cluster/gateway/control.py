@@ -77,7 +77,7 @@ class ControlClient:
         try:
             return await self.call(method, request, timeout_s=timeout_s, may_repeat=True)
         except OutcomeUnknown as error:
-            raise Unavailable(f"the cluster did not respond: {error}") from error
+            raise Unavailable(f"no node responded: {error}") from error
 
     async def exchange_broadcasts(self, broadcaster: Broadcaster) -> None:
         """Connect the gateway's broadcaster to that of the node, until cancelled."""

@@ -84,7 +84,7 @@ class WriteCall:
         self._responses: list[tuple[int, Outcome | pb.Error]] = []
         """The request IDs and results that have not been sent yet."""
         self._in_flight = 0
-        """The number of held or submitted requests that have no outcome yet."""
+        """The number of deferred or submitted requests that have no outcome yet."""
         self._tasks = asyncio.TaskGroup()
         self._order = WriteOrder(self._tasks)
         self._deferred_bytes = 0
@@ -199,7 +199,7 @@ class WriteCall:
             self._has_capacity.set()
 
         self._deferred_bytes += size
-        self._order.hold(operation.path, _source(operation), submit)
+        self._order.defer(operation.path, _source(operation), submit)
         return future
 
     def _encode_rejection(self, error: RequestError) -> pb.Error:

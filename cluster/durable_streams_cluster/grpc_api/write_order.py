@@ -14,7 +14,7 @@ class WriteOrder:
     forks of its stream. A shard that is down therefore delays no unrelated write.
 
     Attributes:
-        last_by_path: For each path with held writes, the task of the most recent one.
+        last_by_path: For each path with deferred writes, the task of the most recent one.
     """
 
     def __init__(self, tasks: asyncio.TaskGroup) -> None:
@@ -23,11 +23,11 @@ class WriteOrder:
         self._forks_by_source: dict[str, set[_Task]] = {}
 
     def must_wait(self, path: str, source: str | None) -> bool:
-        """Return whether a write to ``path``, which forks ``source`` if that is set, depends on a held write."""
+        """Return whether a write to ``path``, which forks ``source`` if that is set, depends on a deferred write."""
         return path in self.last_by_path or path in self._forks_by_source or source in self.last_by_path
 
-    def hold(self, path: str, source: str | None, submit: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run ``submit`` in a task after the held writes that this write depends on."""
+    def defer(self, path: str, source: str | None, submit: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run ``submit`` in a task after the deferred writes that this write depends on."""
         predecessors = {self.last_by_path[other] for other in (path, source) if other in self.last_by_path}
         # Later writes to the path wait for this one, so they need not wait for these forks as well.
         predecessors |= self._forks_by_source.pop(path, set())

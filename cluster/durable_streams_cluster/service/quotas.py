@@ -67,8 +67,9 @@ def attach_quota(
 class QuotaGate:
     """Filter that rejects a write before it is proposed if the committed state shows that it exceeds a quota.
 
-    The local replica may lag behind an acknowledged delete. The gate therefore holds such a write until a linearizable
-    read completes, and then checks it again. Later writes to the same path wait, so that they keep their order.
+    The local replica may lag behind an acknowledged delete. The gate therefore defers such a write until a
+    linearizable read completes, and then checks it again. Later writes to the same path wait, so that they keep their
+    order.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class QuotaGate:
         self.deferred = DeferredWrites(group)
 
     def submit(self, command: WriteCommand, size: int) -> WriteFuture:
-        """Propose or hold a write whose quota is attached.
+        """Propose or defer a write whose quota is attached.
 
         Raises:
             ClusterError: Admission control rejects the write.

@@ -13,7 +13,7 @@ MAX_ATTEMPTS = 3
 RETRY_INTERVAL_S = 2.0
 """The pause between attempts. It lets deferred forks proceed, and the nodes delete the discarded checkpoints."""
 
-_CHECK_SHARDS_HINT = "Next step: check that every shard has a leader with durable-streams admin status"
+_CHECK_SHARDS_HINT = "Next step: if a shard is unavailable, find the cause with durable-streams admin status"
 
 C = TypeVar("C")
 T = TypeVar("T")
