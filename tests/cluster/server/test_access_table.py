@@ -380,7 +380,7 @@ async def find_violations(deployment: Deployment, server: str, table: Mapping[st
             elif label == BYTE_RATE:
                 (await deployment.rate_limiter(tenant)).charge(now_ms(), append_bytes=10_000)
             elif label == LIVE_READS:
-                (await deployment.rate_limiter(tenant)).begin_live_read()
+                (await deployment.rate_limiter(tenant)).live_reads += 1
             if (result := await row.send(tenant)) not in expected(row):
                 violations.append(f"{name}: {label}: got {result}")
 
