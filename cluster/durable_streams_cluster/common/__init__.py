@@ -5,7 +5,9 @@
 - ``limits``: resource limits, and the memory, disk and file descriptor budgets.
 - ``clock``: injectable monotonic and wall clocks.
 - ``write_once``: a write-once holder for a dependency that is created after its consumers.
-- ``work_queue``: a concurrency limit that is fair to small jobs.
+- ``fairness``: the current principal, and limits of which each principal gets a share.
+- ``work_queue``: a concurrency limit that is fair to principals and to small jobs.
+- ``single_flight``: work that concurrent callers share, and that stops when the last one leaves.
 - ``path_cache``: a bounded cache of values that are computed from a path.
 - ``asgi``: the types of the ASGI interface.
 - ``text``: truncation of client-supplied text for errors and logs.

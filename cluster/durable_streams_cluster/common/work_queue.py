@@ -1,17 +1,23 @@
-"""Fair sharing of workers between small and large jobs."""
+"""Fair sharing of workers between principals, and between small and large jobs."""
 
 import asyncio
 import heapq
 from bisect import bisect_left
-from collections.abc import AsyncIterator
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from itertools import count
+from typing import TypeVar
 
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.common.single_flight import retrieve_exception
 
 SIZE_CLASS_LIMITS = (64 * KIB, 2 * MIB, 64 * MIB)
 """The largest job in each size class, in bytes. One more class holds all larger jobs."""
 SIZE_CLASSES = range(len(SIZE_CLASS_LIMITS) + 1)
+
+T = TypeVar("T")
 
 
 def size_class(size_bytes: int) -> int:
@@ -20,10 +26,11 @@ def size_class(size_bytes: int) -> int:
 
 
 class WorkQueue:
-    """A concurrency limit under which a small job never waits for a much larger one.
+    """A concurrency limit that serves principals in turns, and under which a small job never waits for a large one.
 
-    Each size class has its own permits. Within a class, jobs start in the order of their virtual finish times
-    (self-clocked fair queueing), so a small job overtakes a backlog of larger ones but cannot starve them.
+    Each size class has its own permits. Within a class, the principals with waiting jobs get one permit each in
+    round-robin order. A principal's jobs start in the order of their virtual finish times (self-clocked fair queueing),
+    so a small job overtakes a backlog of larger ones but cannot starve them. A job belongs to ``current_principal``.
     """
 
     def __init__(self, permits_per_class: int = 1) -> None:
@@ -39,24 +46,37 @@ class WorkQueue:
         finally:
             queue.release()
 
+    async def run_in_thread(self, size_bytes: int, job: Callable[[], T]) -> T:
+        """Wait for a permit, and return the result of running ``job`` in a thread.
+
+        A thread cannot be cancelled, so it keeps the permit if the caller is. Otherwise a client could occupy every
+        thread by abandoning its requests.
+        """
+        queue = self._classes[size_class(size_bytes)]
+        await queue.acquire(size_bytes)
+        task = asyncio.ensure_future(asyncio.to_thread(job))
+        task.add_done_callback(lambda _: queue.release())
+        task.add_done_callback(retrieve_exception)
+        await asyncio.wait({task})
+        try:
+            return task.result()
+        finally:
+            del task  # Otherwise an exception and this frame would form a cycle that holds the job's input.
+
 
 class _ClassQueue:
     """The permits and the waiting jobs of one size class."""
 
     def __init__(self, permits: int) -> None:
         self._free_permits = permits
-        self._virtual_time = 0
-        """The virtual finish time, in bytes, of the job that left the queue last."""
-        self._arrivals = count()
-        self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
-        """A heap, ordered by virtual finish time and then by arrival."""
+        self._backlogs: OrderedDict[str | None, _Backlog] = OrderedDict()
+        """The principals that have waiting jobs, in the order of their turns."""
 
     async def acquire(self, size_bytes: int) -> None:
         if self._free_permits:
             self._free_permits -= 1
             return
-        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        heapq.heappush(self._waiters, (self._virtual_time + max(size_bytes, 1), next(self._arrivals), granted))
+        granted = self._backlogs.setdefault(current_principal.get(), _Backlog()).add(size_bytes)
         try:
             await granted
         except asyncio.CancelledError:
@@ -65,9 +85,35 @@ class _ClassQueue:
             raise
 
     def release(self) -> None:
+        while self._backlogs:
+            principal, backlog = self._backlogs.popitem(last=False)
+            if backlog.grant_next():
+                self._backlogs[principal] = backlog
+                return
+        self._free_permits += 1
+
+
+class _Backlog:
+    """The waiting jobs of one principal in one size class."""
+
+    def __init__(self) -> None:
+        self._virtual_time = 0
+        """The virtual finish time, in bytes, of the job that left the backlog last."""
+        self._arrivals = count()
+        self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
+        """A heap, ordered by virtual finish time and then by arrival."""
+
+    def add(self, size_bytes: int) -> asyncio.Future[None]:
+        """Add a job, and return the future that is resolved when the job gets a permit."""
+        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        heapq.heappush(self._waiters, (self._virtual_time + max(size_bytes, 1), next(self._arrivals), granted))
+        return granted
+
+    def grant_next(self) -> bool:
+        """Give a permit to the next job that was not cancelled. Return whether there was one."""
         while self._waiters:
             self._virtual_time, _, granted = heapq.heappop(self._waiters)
             if not granted.cancelled():
                 granted.set_result(None)
-                return
-        self._free_permits += 1
+                return True
+        return False

@@ -1,0 +1,68 @@
+"""The principal on whose behalf code runs, and limits that no single principal can exhaust."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from durable_streams_cluster.common.errors import Overloaded
+
+MAX_SHARE = 3 / 4
+"""The fraction that one principal may use of the capacity that the other principals leave free."""
+
+current_principal: ContextVar[str | None] = ContextVar("current_principal", default=None)
+"""The name of the principal whose request is being served. It selects shares and turns, and authorizes nothing.
+
+It is None if authentication is disabled, for a gateway's own requests, and for the server's own work. The HTTP and gRPC
+APIs set it, links carry it to other processes, and a task inherits it from the code that creates the task.
+"""
+
+
+class FairCapacity:
+    """A limit on a shared resource, of which each principal may use ``MAX_SHARE`` of what the others leave free.
+
+    The principal None has no share, and may use the whole capacity. One request may exceed the share if its principal
+    holds nothing else, and the capacity if nobody holds anything else. Otherwise a large request could never succeed.
+
+    Attributes:
+        used: The amount that all principals hold together.
+    """
+
+    def __init__(self, capacity: int, message: str) -> None:
+        """Create the limit. ``message`` is the text of the error that reports its exhaustion."""
+        self._capacity = capacity
+        self._message = message
+        self._used_by: dict[str, int] = {}
+        self.used = 0
+
+    def reserve(self, principal: str | None, amount: int = 1, *, held: int = 0) -> None:
+        """Reserve an amount, which the caller must release. ``held`` is what the same request has reserved already.
+
+        Raises:
+            Overloaded: The amount exceeds the capacity or the principal's share.
+        """
+        if self.used > held and self.used + amount > self._capacity:
+            raise Overloaded(self._message)
+        if principal is not None and amount:
+            own = self._used_by.get(principal, 0)
+            if own > held and own + amount > MAX_SHARE * (self._capacity - (self.used - own)):
+                raise Overloaded(f"this principal has used up its share, so send less at once: {self._message}")
+            self._used_by[principal] = own + amount
+        self.used += amount
+
+    def release(self, principal: str | None, amount: int = 1) -> None:
+        """Return an amount that the principal has reserved."""
+        self.used -= amount
+        if principal is not None and amount:
+            self._used_by[principal] -= amount
+            if not self._used_by[principal]:
+                del self._used_by[principal]
+
+    @contextmanager
+    def hold(self, amount: int = 1, *, held: int = 0) -> Iterator[None]:
+        """Reserve an amount for the current principal during the block. Raises like ``reserve``."""
+        principal = current_principal.get()
+        self.reserve(principal, amount, held=held)
+        try:
+            yield
+        finally:
+            self.release(principal, amount)
