@@ -1,8 +1,8 @@
 """The server's commands, and the process-level concerns of running a server.
 
 - ``main``: adds the commands to the ``durable-streams`` tree, through an entry point.
-- ``serve`` (with ``config check``), ``gateway``, ``devcluster`` (``cluster up``), ``secure``, ``recover``, ``restore``
-  (with ``admin verify``): the commands.
+- ``serve``, ``gateway``, ``check`` (``config check``), ``devcluster`` (``cluster up``), ``secure``, ``recover``,
+  ``restore`` (with ``admin verify``): the commands.
 - ``settings``: the setting flags, and loading a configuration from all sources.
 - ``process``: signals, exit codes, the ready line and the open-file limit.
 - ``supervisor``: starts and stops child processes, for ``workers`` and ``devcluster``.

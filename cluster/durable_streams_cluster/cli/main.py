@@ -19,8 +19,11 @@ def register(root: CommandParser) -> None:
     cluster.add_command("up", "run a cluster on this machine", _lazy("devcluster.command"))
     root.add_command("secure", "generate certificates, a signing key and settings", _lazy("secure"))
     config = root.add_command("config", "check a configuration")
-    config.define(None, "Check a node's configuration without starting the node.")
-    config.add_command("check", "print the effective configuration", _lazy("serve", "configure_check"))
+    config.define(None, "Check the configuration of a node or gateway without starting it.")
+    config.add_command("check", "check and print a node's configuration", _lazy("check"))
+    config.add_command(
+        "check-gateway", "check and print a gateway's configuration", _lazy("check", "configure_gateway")
+    )
     root.commands["admin"].defer(_add_offline_commands)
 
 

@@ -1,8 +1,7 @@
-"""``durable-streams serve`` and ``config check``."""
+"""``durable-streams serve``."""
 
 import asyncio
 import errno
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +13,6 @@ from durable_streams_cluster.cli.process import (
     EXIT_FAULT,
     EXIT_OK,
     console_fields,
-    report,
     reports_config_errors,
     serve,
     silence_grpc_core,
@@ -39,28 +37,16 @@ With --shards N, N processes share the --http and --grpc ports, --memory-budget 
 listens on the ports of --peer and --ops plus 200*K, and for gRPC on its peer port plus 2.
 
 """
-_CHECK_EXAMPLES = """\
-examples:
-  durable-streams config check --config node.toml
-  durable-streams config check --http 0.0.0.0:4437 --allow-unauthenticated > node.toml
-
-"""
 
 
 def configure_serve(parser: CommandParser) -> None:
     """Define ``serve``."""
     parser.define(_serve, "Run a node: store streams and serve them.", _SERVE_EXAMPLES + EPILOG)
-    _add_node_options(parser)
+    add_node_options(parser)
 
 
-def configure_check(parser: CommandParser) -> None:
-    """Define ``config check``."""
-    description = "Print the effective configuration as TOML, with the source of each value."
-    parser.define(_check, description, _CHECK_EXAMPLES + EPILOG)
-    _add_node_options(parser)
-
-
-def _add_node_options(parser: CommandParser) -> None:
+def add_node_options(parser: CommandParser) -> None:
+    """Add the flags of a node."""
     # This is not a setting, because Kubernetes may inject a variable named DURABLE_STREAMS_BASE_PORT (``Setting.env``).
     parser.add_argument(
         "--base-port",
@@ -85,15 +71,6 @@ def load_node_config(parser: CommandParser, argv: Sequence[str], environ: Mappin
 
     directory = shard_data_dir(Path(config.data_dir), worker, config.shards)
     return shard_config(config, worker, str(directory))
-
-
-@reports_config_errors
-def _check(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
-    config = load_node_config(parser, argv, environ)
-    for warning in config.warnings:
-        report(warning, EXIT_OK)
-    sys.stdout.write(config.values.to_toml())
-    return EXIT_OK
 
 
 @reports_config_errors
@@ -128,13 +105,13 @@ def _serve_node(config: Config) -> int:
 
 
 def _supervise_shards(config: Config, argv: Sequence[str]) -> int:
-    from durable_streams_cluster.storage.data_dir import check_shard_count  # See `load_node_config`.
+    from durable_streams_cluster.server.preflight import check_node  # See `_serve_node`.
 
-    check_shard_count(Path(config.data_dir), config.shards)
     is_clean = True
 
     async def main(config: Config, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
         nonlocal is_clean
+        check_node(config)  # Reports an error once, before any process starts.
         shared = {"http": config.listen.http, "grpc": config.listen.grpc}
         program = child_command("serve", *argv)
         try:

@@ -11,6 +11,7 @@ Modules:
     features: The feature registry.
     security: TLS and auth files. The only place that decides whether authentication is enabled.
     readiness: The checks behind ``/readyz``.
+    preflight: The startup checks that ``config check`` also runs.
     open_store: Opens and validates the data directory.
 
 A node starts in two stages. Its ops, gRPC and peer listeners start first, on a ``NodeCore``. Once the node has joined a

@@ -12,11 +12,9 @@ from random import SystemRandom
 from durable_streams_client import tokens
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_client.transport.grpc.writer import current_traceparent
-from durable_streams_client.transport.tls import Tls
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock, SystemClock
-from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.gateway import GatewayConfig
@@ -41,6 +39,7 @@ from durable_streams_cluster.http_api.whoami import build_whoami_routes
 from durable_streams_cluster.http_server.server import HttpServer, connection_collector
 from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.server.features import GRPC_SERVICES, build_gateway_features
+from durable_streams_cluster.server.preflight import load_target_tls
 from durable_streams_cluster.server.readiness import Readiness, build_ops_server
 from durable_streams_cluster.server.security import Reloader, Security
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -82,10 +81,7 @@ async def run_gateway(
     clock, metrics = SystemClock(), Metrics()
     security = Security(config.auth_file, config.tls, clock=clock, supervisor=Supervisor(metrics))
     token = config.token or (GatewayTokenProvider(security, clock) if security.signing_key is not None else None)
-    try:
-        transport = GrpcTransport(config.target, token, _upstream_tls(config))
-    except OSError as error:
-        raise ConfigError(f"target-ca: {error}") from None
+    transport = GrpcTransport(config.target, token, load_target_tls(config))
     gateway = Gateway(
         config=config, security=security, metrics=metrics, transport=transport, clock=clock, reuse_port=reuse_port
     )
@@ -100,14 +96,6 @@ async def run_gateway(
         starting.cancel()
         stopped.cancel()
         await gateway.stop()
-
-
-def _upstream_tls(config: GatewayConfig) -> Tls | None:
-    """Return the TLS settings for connections to nodes. The gateway's certificate is also its client certificate."""
-    if config.target_ca is None:
-        return None
-    server_tls = config.tls
-    return Tls(config.target_ca, *((server_tls.certificate, server_tls.key) if server_tls is not None else ()))
 
 
 def _build_tls_reloader(transport: GrpcTransport) -> Reloader:

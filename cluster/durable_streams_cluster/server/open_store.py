@@ -13,9 +13,9 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import derive_cluster_id
 from durable_streams_cluster.routing.assignment import check_assignment
+from durable_streams_cluster.server.preflight import check_layout
 from durable_streams_cluster.storage import keys, quarantine
 from durable_streams_cluster.storage.ballast import stat_disk
-from durable_streams_cluster.storage.data_dir import check_shard_count
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity, read_recovered_identity
 from durable_streams_cluster.storage.kv import ColumnFamily, Kv, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
@@ -55,7 +55,7 @@ def open_directory(config: Config) -> NodeStorage[Kv]:
     """
     path = Path(config.data_dir)
     file = IdentityFile(path)
-    check_shard_count(path, config.shards, is_one_process=True)
+    check_layout(config)
     quarantine.check_not_marked(path)
     config, kv = open_store(config)
     try:

@@ -181,6 +181,16 @@ def check_shard_count(root: Path, shards: int, *, is_one_process: bool = False) 
         )
 
 
+def check_writable(path: Path) -> None:
+    """Raise StorageError if this user could not create or lock the data directory ``path``. This creates nothing."""
+    path = path.absolute()
+    existing = next(each for each in (path, *path.parents) if os.path.lexists(each))
+    if not existing.is_dir():
+        raise StorageError(_describe_error(path, NotADirectoryError()))
+    if not os.access(existing, os.W_OK | os.X_OK):
+        raise StorageError(_describe_error(path, PermissionError(f"no write access to {existing}")))
+
+
 def record_feature_level(directory: Path, level: int) -> None:
     """Record that feature level ``level`` was applied, so that builds with a lower level reject the directory.
 

@@ -53,7 +53,7 @@ CREDENTIAL_FLAGS = ["--token", "--ca", "--cert", "--key"]
         ("nonsense --", ["--help", "--version"]),
         ("cluster ", ["up"]),
         ("cluster up --no", ["--nodes"]),
-        ("config ", ["check"]),
+        ("config ", ["check", "check-gateway"]),
         ("config check --in", ["--in-memory", "--initial-cluster"]),
         ("admin s", ["status"]),
         (

@@ -404,6 +404,7 @@ sys.exit(main(sys.argv[1:]))
         (["serve", "--in-memory"], 2, "pip install 'durable-streams-cluster[cluster]'"),
         (["cluster", "up"], 2, "pip install 'durable-streams-cluster[cluster]'"),
         (["config", "check"], 0, 'data-dir = "./data"'),
+        (["config", "check-gateway"], 0, "warning: only the settings were checked"),
         (["--help"], 0, "usage: durable-streams"),
         (["bench", "--help"], 0, "usage: durable-streams bench"),
         (["completion", "zsh"], 0, "#compdef durable-streams"),

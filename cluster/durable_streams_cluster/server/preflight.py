@@ -1,0 +1,73 @@
+"""The startup checks that change nothing, bind no port and take no lock.
+
+``config check`` runs them, also next to a running server. They call the code that loads each file at startup.
+"""
+
+from pathlib import Path
+
+from durable_streams_client.transport.tls import Tls
+from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.config.schema import TlsFiles
+from durable_streams_cluster.config.server import ServerConfig
+from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.storage.data_dir import check_shard_count, check_writable, shard_data_dir
+from durable_streams_cluster.storage.identity import IdentityFile
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
+from durable_streams_cluster.telemetry.tracing import create_span_factory
+
+
+def check_node(config: Config) -> None:
+    """Check the files and the data directory of a node, or of all shards of a host.
+
+    Raises:
+        ConfigError: A file is invalid, or the data directory does not match the configuration.
+        StorageError: The data directory is unusable.
+    """
+    _check_server(config, config.peer_tls)
+    if config.in_memory:
+        return
+    check_layout(config)
+    root = Path(config.data_dir)
+    shard_dirs = [shard_data_dir(root, shard, config.shards) for shard in range(config.shards)]
+    for directory in shard_dirs if config.is_supervisor else [root]:
+        check_writable(directory)
+        IdentityFile(directory).read_for_node(config.node)
+
+
+def check_layout(config: Config) -> None:
+    """Raise ConfigError if the data directory's layout does not match the configuration.
+
+    Every process runs this before it opens a store. Add new checks of the directory here.
+    """
+    check_shard_count(Path(config.data_dir), config.shards, is_one_process=not config.is_supervisor)
+
+
+def check_gateway(config: GatewayConfig) -> None:
+    """Raise ConfigError if a file of a gateway is invalid."""
+    _check_server(config, None)
+    load_target_tls(config)
+
+
+def load_target_tls(config: GatewayConfig) -> Tls | None:
+    """Return the TLS settings for connections to nodes. The gateway's certificate is also its client certificate.
+
+    Raises:
+        ConfigError: A file is unreadable or invalid.
+    """
+    if config.target_ca is None:
+        return None
+    tls = Tls(config.target_ca, *((config.tls.certificate, config.tls.key) if config.tls is not None else ()))
+    try:
+        tls.for_http()  # gRPC accepts any content, and then fails every connection.
+    except OSError as error:
+        raise ConfigError(f"target-ca: {error}") from None
+    return tls
+
+
+def _check_server(config: ServerConfig, peer_tls: TlsFiles | None) -> None:
+    Security(config.auth_file, config.tls, peer_tls, clock=SystemClock(), supervisor=Supervisor(Metrics()))
+    create_span_factory(enabled=config.traces)

@@ -1,0 +1,104 @@
+"""``config check`` and ``config check-gateway`` refuse what ``serve`` and ``gateway`` refuse."""
+
+import logging
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from durable_streams_client.cli.main import main
+from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.storage.data_dir import DataDir
+from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
+
+NODE, GATEWAY = ("serve", "check"), ("gateway", "check-gateway")
+PEER_TLS = {"TLS_PEER_CERT": "text", "TLS_PEER_KEY": "text", "TLS_PEER_CA": "text"}
+COMMON_FAULTS = [
+    ({"AUTH_FILE": "missing"}, 2, "auth-file missing: "),
+    ({"AUTH_FILE": "short-key.toml"}, 2, "auth-file short-key.toml: "),
+    ({"TLS_CERT": "missing", "TLS_KEY": "missing"}, 2, "missing: No such file"),
+    ({"TLS_CERT": "text", "TLS_KEY": "text"}, 2, "text: invalid certificate"),
+]
+NODE_FAULTS = [
+    (PEER_TLS, 2, "text: invalid certificate"),
+    ({"DATA_DIR": "two-shards"}, 2, "was created with --shards 2, not 1"),
+    ({"DATA_DIR": "two-shards", "SHARDS": "3"}, 2, "was created with --shards 2, not 3"),
+    ({"DATA_DIR": "two-shards", "SHARDS": "2", "NODE": "n2"}, 2, "belongs to node n1, but this node is n2"),
+    ({"DATA_DIR": "one-shard", "SHARDS": "2"}, 2, "holds one shard, not 2"),
+    ({"DATA_DIR": "one-shard", "NODE": "n2"}, 2, "belongs to node n1, but this node is n2"),
+    ({"DATA_DIR": "text"}, 1, "not a directory"),
+]
+GATEWAY_FAULTS = [
+    ({"TARGET_CA": "missing"}, 2, "target-ca: "),
+    ({"TARGET_CA": "text"}, 2, "invalid TLS files (text)"),
+]
+
+
+@pytest.fixture(autouse=True)
+def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Create the files that the tests name, and restore the logging configuration, which a server replaces."""
+    monkeypatch.chdir(tmp_path)
+    Path("text").write_text("not PEM")
+    Path("auth.toml").write_text(f'[signing]\nkeys = ["{"a" * 64}"]\n')
+    Path("short-key.toml").write_text('[signing]\nkeys = ["short"]\n')
+    for name in ("one-shard", "two-shards/shard-0-of-2", "two-shards/shard-1-of-2"):
+        DataDir.open(Path(name)).close()
+        IdentityFile(Path(name)).write(StoredIdentity(NodeId("n1"), 1))
+    root = logging.getLogger()
+    before = (root.handlers[:], root.level, logging.raiseExceptions)
+    yield
+    root.handlers[:], root.level, logging.raiseExceptions = before
+
+
+def environment(settings: dict[str, str]) -> dict[str, str]:
+    return {f"DURABLE_STREAMS_{name}": value for name, value in settings.items()}
+
+
+@pytest.mark.parametrize(
+    ("commands", "settings", "code", "message"),
+    [
+        *((NODE, *fault) for fault in COMMON_FAULTS + NODE_FAULTS),
+        *((GATEWAY, *fault) for fault in COMMON_FAULTS + GATEWAY_FAULTS),
+    ],
+)
+def test_refuses_what_the_server_refuses(
+    commands: tuple[str, str], settings: dict[str, str], code: int, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    server, check = commands
+    for argv in (["config", check], [server]):
+        assert main(argv, environment(settings)) == code, argv
+        out, err = capsys.readouterr()
+        assert message.lower() in err.lower(), argv
+        assert out == ""
+
+
+@pytest.mark.parametrize(
+    ("check", "settings"),
+    [
+        ("check", {"DATA_DIR": "new/data", "SHARDS": "2"}),
+        ("check", {"DATA_DIR": "one-shard"}),
+        ("check", {"DATA_DIR": "two-shards", "SHARDS": "2"}),
+        ("check", {"DATA_DIR": "two-shards", "IN_MEMORY": "true"}),
+        ("check-gateway", {}),
+    ],
+)
+def test_accepts_usable_files_and_changes_nothing(
+    check: str, settings: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = set(Path().rglob("*"))
+    running_node = DataDir.lock(Path("one-shard"))
+    try:
+        assert main(["config", check], environment({**settings, "AUTH_FILE": "auth.toml"})) == 0
+    finally:
+        running_node.close()
+    assert 'auth-file = "auth.toml"' in capsys.readouterr().out
+    assert set(Path().rglob("*")) == before
+
+
+def test_refuses_data_directory_that_is_not_writable(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(os, "access", lambda *_: False)  # Permissions do not apply to root.
+    assert main(["config", "check"], {}) == 1
+    assert "is not writable by user ID" in capsys.readouterr().err
