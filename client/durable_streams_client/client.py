@@ -140,13 +140,14 @@ class Client:
         )
 
     async def list(
-        self, prefix: str = "", *, after: str = "", timeout_s: float | None = None
+        self, prefix: str = "", *, after: str = "", forks_of: str | None = None, timeout_s: float | None = None
     ) -> AsyncIterator[ListedStream]:
         """List streams in path order, fetching them in pages as the caller iterates.
 
         Args:
             prefix: List only paths that start with this string.
             after: List only paths that sort after this one.
+            forks_of: List only the direct and indirect forks of this path, even if its stream is deleted.
             timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
 
         Yields:
@@ -154,10 +155,13 @@ class Client:
 
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            ValueError: ``forks_of`` is empty.
         """
+        if forks_of == "":
+            raise ValueError("forks_of must be the path of a stream, or None to list all streams")
         while True:
             page = await self.session.transport.list_streams(
-                prefix, after, LIST_PAGE_SIZE, self.session.timeout(timeout_s)
+                prefix, after, LIST_PAGE_SIZE, self.session.timeout(timeout_s), forks_of or ""
             )
             for stream in page.streams:
                 yield stream

@@ -158,12 +158,15 @@ class Client(_blocking.Client):
             self.inner.worker(wake_stream, subscription=subscription, name=name, max_bytes=max_bytes, idle_s=idle_s),
         )
 
-    def list(self, prefix: str = "", *, after: str = "", timeout_s: float | None = None) -> Iterator[ListedStream]:
+    def list(
+        self, prefix: str = "", *, after: str = "", forks_of: str | None = None, timeout_s: float | None = None
+    ) -> Iterator[ListedStream]:
         """List streams in path order, fetching them in pages as the caller iterates.
 
         Args:
             prefix: List only paths that start with this string.
             after: List only paths that sort after this one.
+            forks_of: List only the direct and indirect forks of this path, even if its stream is deleted.
             timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
 
         Yields:
@@ -171,8 +174,9 @@ class Client(_blocking.Client):
 
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            ValueError: ``forks_of`` is empty.
         """
-        yield from self.loop.iterate(self.inner.list(prefix, after=after, timeout_s=timeout_s))
+        yield from self.loop.iterate(self.inner.list(prefix, after=after, forks_of=forks_of, timeout_s=timeout_s))
 
     def close(self) -> None:
         """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""

@@ -211,7 +211,9 @@ def draw_meta(provider: DataProvider) -> StreamMeta:
         ttl_s=provider.optional(number),
         expires_at_ms=provider.optional(number),
         parent=provider.optional(
-            lambda: ForkParent(StreamRef(number(), number()), provider.text(), number(), number())
+            lambda: ForkParent(
+                StreamRef(number(), number()), provider.text(), number(), (number(),), number(), number()
+            )
         ),
         forks=number(),
         deleted=provider.boolean(),

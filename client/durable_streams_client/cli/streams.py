@@ -18,7 +18,7 @@ from durable_streams_client.cli.common import read_blocks
 from durable_streams_client.cli.output import format_table_lines, print_lines
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
-from durable_streams_client.errors import DurableStreamError, PermissionDeniedError
+from durable_streams_client.errors import DurableStreamError, PermissionDeniedError, StreamNotFoundError
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, START, AppendResult, ListedStream, Page, WriterLease, is_json
@@ -264,8 +264,20 @@ def _configure_close(parser: CommandParser) -> None:
 
 def _configure_delete(parser: CommandParser) -> None:
     add_path_argument(parser)
+    parser.add_argument(
+        "--forks-only",
+        action="store_true",
+        help="keep the stream, and instead delete and print what list --forks-of PATH shows",
+    )
     description = "Delete a stream. Its data is kept for as long as a fork needs it."
-    _define(parser, _delete, description, "durable-streams delete chat/1", output=False)
+    _define(
+        parser,
+        _delete,
+        description,
+        "durable-streams delete chat/1",
+        "durable-streams delete chat/1 --forks-only",
+        output=False,
+    )
 
 
 def _configure_fork(parser: CommandParser) -> None:
@@ -299,6 +311,12 @@ def _configure_list(parser: CommandParser) -> None:
         help="list only paths with this prefix",
     )
     parser.add_argument("--after", metavar="PATH", default="", help="list only paths that sort after this one")
+    parser.add_argument(
+        "--forks-of",
+        metavar="PATH",
+        type=argtypes.stream_path,
+        help="list only the direct and indirect forks of this path, even if its stream is deleted",
+    )
     parser.add_argument(
         "--limit", metavar="N", type=argtypes.positive_int, default=1000, help="list at most N streams (default 1000)"
     )
@@ -497,7 +515,14 @@ async def _close(client: Client, options: argparse.Namespace) -> int:
 
 
 async def _delete(client: Client, options: argparse.Namespace) -> int:
-    await client.stream(options.path).delete()
+    if not options.forks_only:
+        await client.stream(options.path).delete()
+        return common.EXIT_OK
+    async for fork in client.list(forks_of=options.path):
+        if fork.path != options.path:  # A stream at a reused path can descend from its predecessor.
+            with contextlib.suppress(StreamNotFoundError):
+                await client.stream(fork.path).delete()
+            print_lines(f"deleted: {fork.path}")
     return common.EXIT_OK
 
 
@@ -519,7 +544,7 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
     remaining = options.limit
     columns = _LIST_COLUMNS if options.long else _LIST_COLUMNS[:4]
     table = [] if options.no_header else [columns]
-    async for stream in client.list(options.prefix, after=options.after):
+    async for stream in client.list(options.prefix, after=options.after, forks_of=options.forks_of):
         if options.output == "json":
             row = {
                 "path": stream.path,

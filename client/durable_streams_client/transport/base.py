@@ -117,7 +117,7 @@ class Transport(Protocol):
         """Return a stream's metadata."""
         ...
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> Listing:
+    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         ...
 

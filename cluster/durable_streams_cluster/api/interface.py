@@ -338,11 +338,14 @@ class StreamService(ReadSource, Protocol):
         """Return a stream's metadata without renewing its TTL (PROTOCOL 5.5)."""
         ...
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
+    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
 
         Paths are in UTF-8 byte order. Deleted streams are omitted. So are internal streams, unless ``prefix`` starts
         with ``RESERVED_PREFIX``. The page ends early if it would exceed ``MAX_LISTING_BYTES``.
+
+        If ``forks_of`` is set, only the direct and indirect forks of that path are listed, even if the streams between
+        them are deleted. A page may then end early, or be empty, although more follow.
         """
         ...
 

@@ -178,7 +178,7 @@ class Config(ServerConfig):
         _POLICIES,
         "",
         "stream policies by path prefix: ttl, max-bytes, retain-bytes, retain-age, compact-state, "
-        "validate-state-events, event-offsets",
+        "validate-state-events, event-offsets, reuse-deleted-paths",
     )
     yjs_compaction_threshold: int = GENERAL.setting(
         "yjs.compaction-threshold",

@@ -44,6 +44,8 @@ class Policy:
     """If 1 (``on``), an append to a JSON stream is rejected unless all its messages are Durable State change events."""
     compact_state: int | None = None
     """Growth in bytes that triggers compaction of a stream of change events, which drops superseded events."""
+    reuse_deleted_paths: int | None = None
+    """If 1 (``on``), a stream can be created at the path of a deleted stream that has forks, against PROTOCOL 4.2."""
 
     @property
     def injects_event_offsets(self) -> bool:
@@ -126,6 +128,7 @@ _RULES: Mapping[str, tuple[str, Callable[[str], int]]] = {
     "event-offsets": ("event_offsets", _parse_on_off),
     "validate-state-events": ("validate_state_events", _parse_on_off),
     "compact-state": ("compact_state", parse_size),
+    "reuse-deleted-paths": ("reuse_deleted_paths", _parse_on_off),
 }
 
 

@@ -166,6 +166,8 @@ class StreamsHandlers:
         """Validate the paths of a request, and check the principal's scopes for them."""
         if type(request) is pb.ListRequest:
             principal.check_list(request.prefix)
+            if request.forks_of:
+                principal.check_list(request.forks_of)
             return
         principal.check(codec.REQUIRED_SCOPES[type(request)], self._validate_path(request.path))
         if type(request) is pb.CreateRequest and (fork := codec.decode_fork(request, self._limits)) is not None:
@@ -194,7 +196,7 @@ class StreamsHandlers:
     async def list_streams(self, request: pb.ListRequest, principal: Principal) -> pb.ListResponse:
         """Return one page of the stream listing."""
         limit = codec.validate_list_request(request.prefix, request.after, request.limit)
-        listing = await self._joined.streams.list_streams(request.prefix, request.after, limit)
+        listing = await self._joined.streams.list_streams(request.prefix, request.after, limit, request.forks_of)
         return codec.encode_list(listing.hide_fork_sources(principal.scopes.allows_listing))
 
     async def read(self, request: pb.ReadRequest) -> pb.Page:

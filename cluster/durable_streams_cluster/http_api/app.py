@@ -412,7 +412,7 @@ class HttpApp:
 
     async def _list(self, request: Request, _path: str, principal: Principal) -> Response:
         query = requests.decode_list(request.query)
-        listing = await self._streams.list_streams(query.prefix, query.after, query.limit)
+        listing = await self._streams.list_streams(query.prefix, query.after, query.limit, query.forks_of)
         response = pages.listing(listing.hide_fork_sources(principal.scopes.allows_listing))
         return await self.compressor.negotiate(response, request.headers.get(b"accept-encoding"))
 
@@ -476,7 +476,10 @@ def _require(operation: Operation) -> Callable[[Request, str, Principal], None]:
 
 
 def _authorize_list(request: Request, _path: str, principal: Principal) -> None:
-    principal.check_list(requests.decode_list(request.query).prefix)
+    query = requests.decode_list(request.query)
+    principal.check_list(query.prefix)
+    if query.forks_of:
+        principal.check_list(query.forks_of)
 
 
 def _is_listing(raw_path: bytes, method: str) -> bool:

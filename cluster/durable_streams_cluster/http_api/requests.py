@@ -100,6 +100,7 @@ class ListRequest(msgspec.Struct, frozen=True):
     prefix: str
     after: str
     limit: int
+    forks_of: str = ""
 
 
 def decode_fork(headers: Headers, roots: Iterable[bytes], limits: Limits) -> Fork | None:
@@ -338,8 +339,8 @@ def decode_list(query: bytes) -> ListRequest:
         for name, value in parse_qsl(query.decode("ascii"), keep_blank_values=True, errors="strict"):
             if name == ACCESS_TOKEN_PARAMETER:
                 continue
-            if name not in ("prefix", "after", "limit"):
-                raise BadRequest(name or "''", "is not a list parameter; use prefix, after or limit")
+            if name not in ("prefix", "after", "limit", "forks_of"):
+                raise BadRequest(name or "''", "is not a list parameter; use prefix, after, limit or forks_of")
             if name in params:
                 raise BadRequest(name, "may be given only once")
             if validation.has_control_char(value):
@@ -352,4 +353,6 @@ def decode_list(query: bytes) -> ListRequest:
     limit = params.get("limit", str(DEFAULT_LIST_LIMIT))
     if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > MAX_LIST_LIMIT:
         raise BadRequest("limit", f"must be a number from 1 to {MAX_LIST_LIMIT}")
-    return ListRequest(params.get("prefix", ""), params.get("after", ""), int(limit))
+    if params.get("forks_of") == "":  # A script that deletes the listed streams must not get all streams.
+        raise BadRequest("forks_of", "must be the path of a stream")
+    return ListRequest(params.get("prefix", ""), params.get("after", ""), int(limit), params.get("forks_of", ""))

@@ -261,7 +261,11 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
         case Deleted() | Updated() | SlotsAssigned() | SlotsConflict():
             return Response(204, [*COMMON])
         case SoftDeleted() if append is None and location:
-            return problem(409, "deleted", "the stream at this path was deleted, but its forks still need its data")
+            message = (
+                "the stream at this path was deleted, but its forks still need its data; "
+                "delete them (list them with forks_of), or enable the reuse-deleted-paths policy"
+            )
+            return problem(409, "deleted", message)
         case _:
             return from_rejection(outcome, append.producer if append is not None else None)
 

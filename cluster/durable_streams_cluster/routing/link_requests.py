@@ -101,7 +101,7 @@ class RequestExecutor:
             case Head():
                 result = await streams.head(request.path)
             case ListStreams():
-                result = await streams.list_streams(request.prefix, request.after, request.limit)
+                result = await streams.list_streams(request.prefix, request.after, request.limit, request.forks_of)
             case Follow():
                 result = await follow_stream(request, streams, self._throttle)
             case Call():

@@ -16,23 +16,31 @@ EXTRA_ROWS = 8
 class _ShardScan:
     """The position of a listing in one shard."""
 
-    def __init__(self, shard: StreamService, prefix: str, after: str) -> None:
+    def __init__(self, shard: StreamService, prefix: str, after: str, forks_of: str) -> None:
         self._shard = shard
         self._prefix = prefix
+        self._forks_of = forks_of
         self.rows = deque[ListedStream]()
         """The rows that were fetched but not merged yet."""
         self.after: str | None = after
         """The cursor of the next fetch, or None if the shard has no further rows."""
 
     async def fill(self, limit: int) -> None:
-        """Fetch until there is a row to merge, or the shard has no more."""
-        while not self.rows and self.after is not None:
-            listing = await self._shard.list_streams(self._prefix, self.after, limit)
+        """Fetch the shard's next page if no row is left to merge. A filtered page may be empty."""
+        if not self.rows and self.after is not None:
+            listing = await self._shard.list_streams(self._prefix, self.after, limit, self._forks_of)
             self.rows += listing.streams
             self.after = listing.next
 
+    @property
+    def head(self) -> str | None:
+        """The path of the next row, else the cursor of an empty page, or None if the shard has no further rows."""
+        return self.rows[0].path if self.rows else self.after
 
-async def merge_listings(shards: Sequence[StreamService], prefix: str, after: str, limit: int) -> Listing:
+
+async def merge_listings(
+    shards: Sequence[StreamService], prefix: str, after: str, limit: int, forks_of: str = ""
+) -> Listing:
     """Return one page of the streams of all shards, in path order.
 
     A row is merged only while the next row of every other shard is known. The last path of the page is therefore a
@@ -45,7 +53,7 @@ async def merge_listings(shards: Sequence[StreamService], prefix: str, after: st
         ClusterError: A shard did not respond. A page without its slots would look as if their streams did not exist.
     """
     batch_rows = min(limit, 2 * limit // len(shards) + EXTRA_ROWS)
-    scans = [_ShardScan(shard, prefix, after) for shard in shards]
+    scans = [_ShardScan(shard, prefix, after, forks_of) for shard in shards]
     fetches = [asyncio.ensure_future(scan.fill(batch_rows)) for scan in scans]
     try:
         await asyncio.gather(*fetches)
@@ -54,13 +62,15 @@ async def merge_listings(shards: Sequence[StreamService], prefix: str, after: st
             fetch.cancel()
 
     # Python compares strings by code point, which is the same as the UTF-8 byte order of the shards.
-    heads = [(scan.rows[0].path, number) for number, scan in enumerate(scans) if scan.rows]
+    heads = [(scan.head, number) for number, scan in enumerate(scans) if scan.head is not None]
     heapq.heapify(heads)
     page: list[ListedStream] = []
     page_bytes = 0
     while heads:
-        _, number = heapq.heappop(heads)
+        head, number = heapq.heappop(heads)
         scan = scans[number]
+        if not scan.rows:  # The shard has searched only up to here.
+            return Listing(page, head)
         row = scan.rows.popleft()
         page_bytes += estimate_row_bytes(row)
         if page and page_bytes > MAX_LISTING_BYTES:
@@ -69,6 +79,6 @@ async def merge_listings(shards: Sequence[StreamService], prefix: str, after: st
         if len(page) == limit:
             return Listing(page, row.path)
         await scan.fill(batch_rows)
-        if scan.rows:
-            heapq.heappush(heads, (scan.rows[0].path, number))
+        if scan.head is not None:
+            heapq.heappush(heads, (scan.head, number))
     return Listing(page, None)

@@ -106,6 +106,7 @@ class ListStreams(_Message, frozen=True, tag=5):
     prefix: str
     after: str
     limit: int
+    forks_of: str = ""
 
 
 class Follow(_Message, frozen=True, tag=6):

@@ -59,7 +59,7 @@ class Router:
         """Return a stream's metadata without renewing its TTL."""
         return await self._routes[path].head(path)
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
+    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
 
         Raises:
@@ -67,8 +67,8 @@ class Router:
         """
         has_routing_key = "/-/" in f"/{prefix}"
         if has_routing_key or len(self.shards) == 1:
-            return await self._routes[prefix].list_streams(prefix, after, limit)
-        return await merge_listings(self.shards, prefix, after, limit)
+            return await self._routes[prefix].list_streams(prefix, after, limit, forks_of)
+        return await merge_listings(self.shards, prefix, after, limit, forks_of)
 
     async def read(
         self,

@@ -170,9 +170,9 @@ class ShardClient:
         info: StreamInfo | NotFound | SoftDeleted = await self._query(lambda new: Head(new, path), _now_s())
         return info
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
+    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
-        listing: Listing = await self._query(lambda new: ListStreams(new, prefix, after, limit), _now_s())
+        listing: Listing = await self._query(lambda new: ListStreams(new, prefix, after, limit, forks_of), _now_s())
         return listing
 
     async def read(

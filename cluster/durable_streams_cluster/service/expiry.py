@@ -98,7 +98,12 @@ class ExpiryManager:
                     expirations += self._expire_commands(command.fork.source, cluster_ms)
                 if self._policies:
                     policy = self._policies.for_path(path)
-                    command = replace(command, default_ttl_s=policy.ttl_s, max_bytes=policy.max_bytes)
+                    command = replace(
+                        command,
+                        default_ttl_s=policy.ttl_s,
+                        max_bytes=policy.max_bytes,
+                        reuses_deleted_path=bool(policy.reuse_deleted_paths),
+                    )
                 return (*expirations, command)
             case Expire(path=path):
                 # The command may come from a former leader that did not know of later reads. Check the stream
@@ -174,7 +179,7 @@ class ExpiryManager:
         elif has_deadline:
             await self._expire_or_renew(path, renew=renew)
         result = self.lookup_local(path)
-        if type(result) is NotFound and self._view.intent(path) is not None:
+        if not isinstance(result, tuple) and self._view.intent(path) is not None:
             await wait_for_intent(self._view, path)
             if self._view.find(path) is not None:
                 return await self.lookup(path, renew=renew)
@@ -190,7 +195,7 @@ class ExpiryManager:
             return None
         self.require_leadership()
         result = self.lookup_local(path)
-        return None if type(result) is NotFound and self._view.intent(path) is not None else result
+        return None if not isinstance(result, tuple) and self._view.intent(path) is not None else result
 
     @property
     def _leadership(self) -> tuple[Term, NodeId | None]:

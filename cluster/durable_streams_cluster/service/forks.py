@@ -239,7 +239,7 @@ class ForkResolver:
 
     def _is_repeated(self, command: ForkCommand) -> bool:
         """Return whether the fork's path exists, so that the request is only compared with the existing stream."""
-        return isinstance(command, Create) and self._group.view.find(command.path) is not None
+        return isinstance(command, Create) and self._group.view.find_live(command.path) is not None
 
     def _search(self, command: ForkCommand) -> Generator[None, None, ForkCommand]:
         """Return the command with its resolved fork point, or unchanged if it is likely to need none."""

@@ -79,6 +79,9 @@ PAGE_CACHE_BYTES = 22 * MIB
 LIST_SLICE = 100
 """Number of streams that a listing examines before it yields to the event loop."""
 
+MAX_FILTERED_STREAMS = 10_000
+"""Number of streams that a listing's filter may reject before the page ends, so that a request's work is bounded."""
+
 SLICE_RECORDS = 250
 """Number of records that a page build reads before it yields to the event loop; about two milliseconds of work."""
 
@@ -246,10 +249,10 @@ class LocalStreamService:
         except StorageError as error:
             raise self._group.fail(error) from error
 
-    async def list_streams(self, prefix: str, after: str, limit: int) -> Listing:
+    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         try:
-            return await self._list(prefix, after, limit)
+            return await self._list(prefix, after, limit, forks_of)
         except StorageError as error:
             raise self._group.fail(error) from error
 
@@ -259,18 +262,23 @@ class LocalStreamService:
         else:
             await self._group.read_barrier()
 
-    async def _list(self, prefix: str, after: str, limit: int) -> Listing:
+    async def _list(self, prefix: str, after: str, limit: int, forks_of: str) -> Listing:
         await self._read_barrier()
         infos: list[ListedStream] = []
-        page_bytes = 0
-        while len(infos) < limit:
-            paths = self._view.paths(prefix, after, min(limit - len(infos), LIST_SLICE))
+        page_bytes = filtered_count = 0
+        while True:
+            paths = self._view.paths(prefix, after, LIST_SLICE if forks_of else min(limit - len(infos), LIST_SLICE))
             for path in paths:
                 is_hidden = path.startswith(RESERVED_PREFIX) and not prefix.startswith(RESERVED_PREFIX)
                 if is_hidden:
                     paths = [AFTER_RESERVED]  # The next batch starts after paths[-1], past all internal streams.
                     break
                 if (stream := self._view.find_live(path)) is None:
+                    continue
+                if forks_of and not stream[1].descends_from(forks_of):
+                    filtered_count += 1
+                    if filtered_count == MAX_FILTERED_STREAMS:
+                        return Listing(infos, path)
                     continue
                 # Only the leader knows of recent TTL renewals. Other nodes list an expired stream until they apply its
                 # Expire command.
@@ -282,11 +290,12 @@ class LocalStreamService:
                 if page_bytes > MAX_LISTING_BYTES:
                     return Listing(infos, infos[-1].path)
                 infos.append(info)
+                if len(infos) == limit:
+                    return Listing(infos, path)
             if not paths:
                 return Listing(infos, None)
             after = paths[-1]
             await asyncio.sleep(0)
-        return Listing(infos, infos[-1].path)
 
     async def read(
         self,

@@ -26,6 +26,7 @@ Column family DATA:
 ``S`` slot epoch id ``N``             user metadata (``codecs.encode_user_metadata``)
 ``S`` slot epoch id ``O`` producer    final message of a writer lease; the stream lease has no producer
 ``S`` slot epoch id ``P`` producer    producer state (``codecs.encode_producer``)
+``S`` slot epoch id ``Q`` upto fork   empty; index of the stream's forks, by ``ForkParent.pinned_upto`` and ID (u64)
 ``S`` slot epoch id ``R`` end:u64     record: consecutive appends up to position ``end`` (``codecs.encode_record``)
 ``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_usage``)
 ``T`` epoch:u32 slot id producer      empty; index of writer leases
@@ -67,6 +68,7 @@ _ENTRY = Struct(">cQ")
 _STREAM = Struct(">cH4xIQ")
 _META = Struct(">cH4xIQc")
 _RECORD = Struct(">cH4xIQcQ")
+_FORK_POINT = Struct(">cH4xIQcQQ")
 _EXPIRY = Struct(">cQH4xIQ")
 _LEASE = Struct(">cIH4xQ")
 _SLOT = Struct(">cIH4x")
@@ -188,6 +190,28 @@ def slot_end(key: bytes) -> bytes:
 def producer(slot: int, epoch: int, stream_id: int, producer_id: str) -> bytes:
     """Return the key of a producer's state in a stream."""
     return _STREAM.pack(b"S", slot, epoch, stream_id) + b"P" + producer_id.encode()
+
+
+def producer_range(slot: int, epoch: int, stream_id: int) -> tuple[bytes, bytes]:
+    """Return the half-open range of a stream's producer states. No byte in UTF-8 is 0xFF."""
+    start = producer(slot, epoch, stream_id, "")
+    return start, start + b"\xff"
+
+
+def fork_point(slot: int, epoch: int, source_id: int, pinned_upto: int, fork_id: int) -> bytes:
+    """Return the key of a fork in its source's index of fork points."""
+    return _FORK_POINT.pack(b"S", slot, epoch, source_id, b"Q", pinned_upto, fork_id)
+
+
+def fork_point_range(slot: int, epoch: int, source_id: int) -> tuple[bytes, bytes]:
+    """Return the half-open range of a stream's index of fork points."""
+    return fork_point(slot, epoch, source_id, 0, 0), fork_point(slot, epoch, source_id, MAX_U64, MAX_U64)
+
+
+def parse_fork_point(key: bytes) -> tuple[int, int]:
+    """Return ``(pinned_upto, fork ID)`` of a fork point key, or raise ``CorruptData``."""
+    *_, pinned_upto, fork_id = _unpack(_FORK_POINT, key, "fork point key")
+    return int(pinned_upto), int(fork_id)
 
 
 def final_message(slot: int, epoch: int, stream_id: int, producer_id: str) -> bytes:

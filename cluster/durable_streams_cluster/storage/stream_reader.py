@@ -182,6 +182,18 @@ class StreamReader:
         """Return the pin of a fork on another shard, if any."""
         return self._load(keys.pin(source_slot, self.epoch, fork_id), codecs.decode_pin)
 
+    def pinned_upto(self, ref: StreamRef, without_fork_id: int, staged: Mapping[bytes, bytes | None] = {}) -> int:
+        """Return the highest ``ForkParent.pinned_upto`` of a stream's other forks, or 0.
+
+        ``staged`` overrides the stored keys. None marks a deletion.
+        """
+        start, end = keys.fork_point_range(ref.slot, self.epoch, ref.id)
+        stored = (key for key, _ in self._kv.scan(_DATA, start, end, reverse=True) if key not in staged)
+        added = (key for key, value in staged.items() if value is not None and start <= key < end)
+        # At most one of the last two stored keys belongs to the excluded fork.
+        points = map(keys.parse_fork_point, (*islice(stored, 2), *added))
+        return max((upto for upto, fork_id in points if fork_id != without_fork_id), default=0)
+
     def intents(self, after: ForkIntent | None, limit: int) -> list[ForkIntent]:
         """Return up to ``limit`` intents, starting after ``after``."""
         if not self.applied.group.intents:

@@ -26,10 +26,12 @@ from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
     DequeueUnpin,
+    DropForkPoint,
     DropIntent,
     DropLease,
     DropPin,
     DropPrefix,
+    DropProducers,
     DropRecords,
     DropStream,
     ForkIntent,
@@ -37,6 +39,7 @@ from durable_streams_cluster.streams.view import (
     ForkWrite,
     GroupState,
     MoveExpiry,
+    PutForkPoint,
     PutGroup,
     PutIntent,
     PutLease,
@@ -88,7 +91,7 @@ class StreamStore:
         self._records: dict[StreamRef, list[Record]] = {}
         self._usages: dict[str, OwnerUsage] = {}
         self._fork_values: dict[bytes, bytes | None] = {}
-        """The staged intents, pins and outbox entries by key. None marks a deletion."""
+        """The staged intents, pins, fork points and outbox entries by key. None marks a deletion."""
 
     # ------------------------------------------------------------------------------------------------- StreamView
 
@@ -137,6 +140,10 @@ class StreamStore:
         """Return the pin of a fork on another shard, if any."""
         value = self._fork_value(keys.pin(source_slot, self._epoch, fork_id))
         return codecs.decode_pin(value) if value is not None else None
+
+    def pinned_upto(self, ref: StreamRef, without_fork_id: int) -> int:
+        """Return the highest ``ForkParent.pinned_upto`` of a stream's other forks, or 0."""
+        return self.committed.pinned_upto(ref, without_fork_id, self._fork_values)
 
     def _fork_value(self, key: bytes) -> bytes | None:
         return self._fork_values[key] if key in self._fork_values else self._kv.get(_DATA, key)
@@ -214,6 +221,10 @@ class StreamStore:
                 self._user_metadata[ref] = value
                 key = keys.user_metadata(ref.slot, self._epoch, ref.id)
                 _put_or_delete(batch, key, codecs.encode_user_metadata(value) if value is not None else None)
+            case DropProducers(ref):
+                self._producers.pop(ref, None)
+                # No reclaim request: dropping the stream deletes this range again.
+                batch.delete_range(_DATA, *keys.producer_range(ref.slot, self._epoch, ref.id))
             case PutLease(ref, producer_id, message):
                 self._final_messages[ref, producer_id] = message
                 batch.put(_DATA, keys.final_message(ref.slot, self._epoch, ref.id, producer_id), message)
@@ -356,6 +367,9 @@ def _encode_fork_write(write: ForkWrite, epoch: int) -> dict[bytes, bytes | None
                 keys.pin(slot, epoch, fork_id): codecs.encode_pin(pin) if is_kept else None,
                 keys.audit(pin.pinned_ms, slot, epoch, fork_id): b"" if is_kept and not pin.is_audited else None,
             }
+        case PutForkPoint(parent, fork_id) | DropForkPoint(parent, fork_id):
+            key = keys.fork_point(parent.ref.slot, epoch, parent.ref.id, parent.pinned_upto, fork_id)
+            return {key: b"" if isinstance(write, PutForkPoint) else None}
         case QueueUnpin(unpin):
             return {keys.queued_unpin(unpin.fork_ref.slot, epoch, unpin.fork_ref.id): codecs.encode_unpin(unpin)}
         case DequeueUnpin(ref):

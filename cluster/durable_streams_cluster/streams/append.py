@@ -53,7 +53,7 @@ def apply_appends(
         rejection = ownership.check_ownership(view, path) or intents.check_path(view, path) or NotFound()
         return [rejection for _ in commands], []
     if meta.deleted:
-        return [SoftDeleted() for _ in commands], []
+        return [intents.check_path(view, meta.path) or SoftDeleted() for _ in commands], []
     outcomes: list[Outcome | RetryableRejection] = []
     writes: list[Write] = []
     # The view shows none of the accepted appends. Their effects are in these variables and in ``meta``.

@@ -113,6 +113,8 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """A JSON object in stored form (see ``user_metadata``). If None, that of an existing stream is not compared."""
     lease: LeaseTerms | None = None
     """The stream lease, which a stream that is created closed does not get. If None, it is not compared either."""
+    reuses_deleted_path: bool = False
+    """Whether the prefix policy allows the stream to replace a soft-deleted one."""
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -462,7 +464,14 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         is_expensive_to_apply=lambda c: c.fork is not None,
         policy_inputs=lambda c: (c, replace(c, body=_stream_lease_message(c))),
         needs_quota=True,
-        node_only_fields=("default_ttl_s", "max_bytes", "resolved_fork", "quota", "reject_unless_noop"),
+        node_only_fields=(
+            "default_ttl_s",
+            "max_bytes",
+            "resolved_fork",
+            "quota",
+            "reject_unless_noop",
+            "reuses_deleted_path",
+        ),
     ),
     # The fast paths for appends repeat parts of this row, to save function calls. Tests check that they agree with it.
     Append: CommandProperties[Append](

@@ -19,6 +19,7 @@ from durable_streams_cluster.streams.metadata import (
     StreamMeta,
     StreamRef,
     content_types_match,
+    hash_path,
 )
 from durable_streams_cluster.streams.outcomes import (
     Deleted,
@@ -32,10 +33,14 @@ from durable_streams_cluster.streams.outcomes import (
     UnpinQueued,
 )
 from durable_streams_cluster.streams.view import (
+    DropForkPoint,
+    DropProducers,
     DropStream,
     MoveExpiry,
+    PutForkPoint,
     PutGroup,
     PutMeta,
+    PutPath,
     PutUserMetadata,
     QueueUnpin,
     StreamView,
@@ -175,7 +180,7 @@ def _find_message_end(body: bytes, count: int, marks: list[json_mode.ScanMark]) 
 
 
 def attach_fork(
-    view: StreamView, command: Create | Pin
+    view: StreamView, command: Create | Pin, fork_id: int
 ) -> tuple[ForkOrigin, tuple[Write, ...]] | ForkRefusal | RetryableRejection:
     """Validate a fork of a source on this shard. Return what it inherits, and the writes that register it."""
     assert command.fork is not None
@@ -184,17 +189,17 @@ def attach_fork(
     if ref is None or source is None:
         return intents.check_path(view, command.fork.source) or ForkSourceMissing()
     if source.deleted:
-        return ForkSourceDeleted()
+        return intents.check_path(view, command.fork.source) or ForkSourceDeleted()
     if command.content_type is not None and not content_types_match(command.content_type, source.content_type):
         return TypeMismatch(expected=source.content_type)
     point = check_fork_point(view, ref, source, command.fork, command.resolved_fork)
     if not isinstance(point, ResolvedFork):
         return point
-    depth = 1 + (source.parent.depth if source.parent is not None else 0)
-    if depth > MAX_FORK_DEPTH:
+    parent = _build_parent(ref, source, point)
+    if len(parent.lineage) > MAX_FORK_DEPTH:
         return ForkRejected("Stream-Forked-From", f"exceeds the maximum fork depth of {MAX_FORK_DEPTH}")
     origin = ForkOrigin(
-        parent=ForkParent(ref=ref, path=source.path, fork_position=point.position, depth=depth),
+        parent=parent,
         content_type=source.content_type,
         ttl_s=source.ttl_s,
         expires_at_ms=source.expires_at_ms,
@@ -203,18 +208,30 @@ def attach_fork(
         head=source.head,
         appended_wall_ms=source.appended_wall_ms,
     )
-    return origin, register_fork(ref, source, point)
+    return origin, register_fork(source, parent, fork_id)
 
 
-def register_fork(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> tuple[Write, ...]:
-    """Return the writes that register a new fork at ``point`` with its source."""
-    source = replace(source, forks=source.forks + 1, pinned_upto=source.pinned_upto if source.forks else 0)
-    if point.position > max(source.pinned_upto, source.own_start, source.head):
-        # The append at the fork point may share a record with later appends. Keep the whole record.
-        source = replace(source, pinned_upto=point.record_end)
-    if source.draft is None:
-        return (PutMeta(ref, source),)
-    return compaction.drop_prefix(ref, source.draft), PutMeta(ref, replace(source, draft=None))
+def _build_parent(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> ForkParent:
+    # The append at the fork point may share a record with later appends. Keep the whole record.
+    pinned_upto = point.record_end if point.position > max(source.own_start, source.head) else 0
+    # This includes trimmed records that older forks keep, because they stay for as long as the new fork does.
+    lineage, retained_bytes = (hash_path(source.path),), source.stored_bytes_upto(pinned_upto)
+    if source.parent is None:
+        return ForkParent(ref, source.path, point.position, lineage, pinned_upto, retained_bytes)
+    # Wherever the fork point is, the fork keeps its source from being dropped, and thus all that the source retains.
+    retained_bytes += source.parent.retained_bytes
+    return ForkParent(ref, source.path, point.position, source.parent.lineage + lineage, pinned_upto, retained_bytes)
+
+
+def register_fork(source: StreamMeta, parent: ForkParent, fork_id: int) -> tuple[Write, ...]:
+    """Return the writes that register a new fork with its source."""
+    writes: list[Write] = [PutForkPoint(parent, fork_id)]
+    if source.draft is not None:
+        writes.append(compaction.drop_prefix(parent.ref, source.draft))
+    source = replace(
+        source, forks=source.forks + 1, pinned_upto=max(source.pinned_upto, parent.pinned_upto), draft=None
+    )
+    return *writes, PutMeta(parent.ref, source)
 
 
 def inherited_segments(
@@ -247,12 +264,14 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[D
     assert not meta.deleted
     decrement_count = PutGroup(view.group_state().count_stream(meta.path, -1))
     if meta.forks > 0:
-        soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0, leases=())
+        soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0, producer_bytes=0, leases=())
         drop_user_metadata = [PutUserMetadata(ref, None)] if meta.user_metadata_bytes else []
+        drop_producers = [DropProducers(ref)] if meta.producer_bytes else []
         return Deleted(soft=True), [
             decrement_count,
             *_unschedule_expiry(ref, meta),
             *drop_user_metadata,
+            *drop_producers,
             *leases.drop_all(ref, meta),
             *retention.put_meta_and_free(ref, soft_deleted),
         ]
@@ -263,6 +282,21 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[D
     return queued or Deleted(soft=False), writes + source_writes
 
 
+def vacate_path(view: StreamView, path: str) -> tuple[Write, ...]:
+    """Return the writes that move the soft-deleted stream at ``path``, if any, out of the way of a new stream.
+
+    It still needs a path, because ``recovery`` finds forks by their paths. The new path has the same slot, and no
+    client can address it, because it contains a control character.
+    """
+    ref = view.find(path)
+    meta = view.meta(ref) if ref is not None else None
+    if ref is None or meta is None:
+        return ()
+    assert meta.deleted
+    hidden_path = f"{path}/-/\x01{ref.id}"
+    return PutPath(hidden_path, ref), PutMeta(ref, replace(meta, path=hidden_path))
+
+
 def detach_fork(view: StreamView, ref: StreamRef, parent: ForkParent) -> tuple[UnpinQueued | None, list[Write]]:
     """Remove the dropped fork ``ref`` from its source, and drop each soft-deleted ancestor that has no other fork.
 
@@ -271,10 +305,14 @@ def detach_fork(view: StreamView, ref: StreamRef, parent: ForkParent) -> tuple[U
     """
     writes: list[Write] = []
     while view.group_state().owns(parent.ref.slot):
-        ref = parent.ref
+        fork_id, ref = ref.id, parent.ref
         source = view.meta(ref)
         assert source is not None, "a stream with forks is never dropped"
+        writes.append(DropForkPoint(parent, fork_id))
         if source.forks > 1 or not source.deleted:
+            # Free the records that only this fork needed, because no owner is charged for them now.
+            if parent.pinned_upto == source.pinned_upto:
+                source = replace(source, pinned_upto=view.pinned_upto(ref, fork_id))
             return None, [*writes, *retention.put_meta_and_free(ref, replace(source, forks=source.forks - 1))]
         writes += _drop(ref, source)
         if source.parent is None:

@@ -4,6 +4,7 @@ Field order is the stored format (``storage.codecs``): add fields only at the en
 """
 
 from functools import lru_cache
+from hashlib import blake2b
 
 import msgspec
 
@@ -43,8 +44,12 @@ class ForkParent(msgspec.Struct, frozen=True, array_like=True):
     ref: StreamRef
     path: str
     fork_position: int
-    depth: int
-    """Depth in the fork chain: 1 if the source is not itself a fork."""
+    lineage: tuple[int, ...]
+    """The ``hash_path`` of each ancestor, ending with the source. Ancestors may be deleted or on other shards."""
+    pinned_upto: int = 0
+    """The byte position up to which the source keeps its own records for this fork, or 0 if the fork needs none."""
+    retained_bytes: int = 0
+    """The most data that all ancestors together may have to keep because of this fork (see ``usage``)."""
 
 
 class RequestedConfig(msgspec.Struct, frozen=True, array_like=True):
@@ -159,7 +164,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     4. At most one of ``ttl_s`` and ``expires_at_ms`` is set.
     5. ``freed <= head <= tail``. Trimmed data stays on disk only while forks need it.
     6. A fork has no compacted prefix. A compacted prefix ends after ``freed`` and before the tail.
-    7. Only a stream with forks has gaps. They are sorted, disjoint and after ``freed``.
+    7. Only a stream with forks has gaps or a ``pinned_upto``. Gaps are sorted, disjoint and after ``freed``.
     8. Only an open stream that is not deleted has leases.
     9. The segments in ``inherited`` are contiguous from position 0, and end at or before the fork point.
     """
@@ -203,7 +208,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     draft: PrefixDraft | None = None
     """The next compacted prefix, while it is being written."""
     pinned_upto: int = 0
-    """Position (bytes) after which no fork needs the stream's own records. Meaningless without forks."""
+    """The highest ``ForkParent.pinned_upto`` of the stream's forks, or 0."""
     gaps: tuple[Gap, ...] = ()
     """Ranges that were freed although forks still need earlier data."""
     owner_quota_at_creation_bytes: int | None = None
@@ -266,13 +271,22 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def own_data_bytes(self) -> int:
         """Bytes that the stream's records occupy in the store, excluding inherited data."""
-        dropped_bytes = max(self.freed, self.own_start) + sum(gap.upto - gap.after for gap in self.gaps)
-        return self.tail - dropped_bytes + (self.compacted_prefix.size if self.compacted_prefix is not None else 0)
+        return self.stored_bytes_upto(self.tail)
 
     @property
     def is_json(self) -> bool:
         """Whether the stream is in JSON mode (PROTOCOL 9.1)."""
         return is_json(self.content_type)
+
+    def stored_bytes_upto(self, position: int) -> int:
+        """Return the stored size of the compacted prefix and of the stream's own records before byte ``position``."""
+        size = max(0, position - max(self.freed, self.own_start))
+        size -= sum(min(gap.upto, position) - gap.after for gap in self.gaps if gap.after < position)
+        return size + (self.compacted_prefix.size if self.compacted_prefix is not None else 0)
+
+    def descends_from(self, path: str) -> bool:
+        """Return whether the stream is a direct or indirect fork of a stream that is or was at ``path``."""
+        return self.parent is not None and hash_path(path) in self.parent.lineage
 
     def offset_at(self, position: int) -> Offset:
         """Return the offset of a byte position, which must be an append boundary or a fork point."""
@@ -309,7 +323,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         assert self.compacted_prefix is None or (
             self.parent is None and self.freed < self.compacted_prefix.upto < self.tail
         )
-        assert not self.gaps or self.forks
+        assert not (self.gaps or self.pinned_upto) or self.forks
         edges = [max(self.freed, self.own_start) - 1, *(edge for gap in self.gaps for edge in (gap.after, gap.upto))]
         assert edges == sorted(set(edges)), self.gaps
         assert not self.leases or not (self.closed or self.deleted)
@@ -317,6 +331,11 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
             assert [part.lo for part in self.inherited] == [0, *(part.hi for part in self.inherited[:-1])]
             assert self.parent is not None
             assert self.remote_upto <= self.parent.fork_position
+
+
+def hash_path(path: str) -> int:
+    """Return a 64-bit hash of a path. A fork stores this for each ancestor, because paths can be long."""
+    return int.from_bytes(blake2b(path.encode(), digest_size=8).digest(), "big")
 
 
 @lru_cache(maxsize=256)  # Most streams use one of a few types.

@@ -23,7 +23,7 @@ def pin(view: StreamView, command: Pin, stamp: Stamp) -> Result:
         return Pinned(stored.origin), ()
     if view.group_state().holds:
         return DeferredByHold(), ()
-    attached = forks.attach_fork(view, command)
+    attached = forks.attach_fork(view, command, command.fork_ref.id)
     if not isinstance(attached, tuple):
         return attached, ()
     origin, writes = attached

@@ -16,7 +16,6 @@ from durable_streams_cluster.streams.commands import (
     Command,
     FinishRecovery,
     ReauditPin,
-    ResolvedFork,
     RestorePin,
     Stamp,
 )
@@ -102,10 +101,8 @@ def restore_pin(
         return Updated(), ()
     if view.group_state().holds:
         return DeferredByHold(), ()
-    # The end of the record at the fork point is unknown, and the fork point may be lost. Keep all data up to the tail.
-    point = ResolvedFork(parent.ref.id, min(parent.fork_position, source.tail), source.tail)
     pin = ForkPin(command.fork_ref, command.fork_path, command.origin, stamp.cluster_ms)
-    return Updated(), (*forks.register_fork(parent.ref, source, point), PutPin(pin))
+    return Updated(), (*forks.register_fork(source, parent, command.fork_ref.id), PutPin(pin))
 
 
 def reaudit_pin(view: StreamView, command: ReauditPin) -> tuple[Updated, Sequence[Write]]:

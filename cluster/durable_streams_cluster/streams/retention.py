@@ -15,7 +15,7 @@ from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART
 from durable_streams_cluster.streams.view import DropRecords, PutMeta, RetentionView, StreamView, Write
 
 MAX_GAPS = 16
-"""Maximum number of ``Gap`` ranges per stream. Beyond it, trimmed data stays on disk until all forks are deleted."""
+"""Maximum number of ``Gap`` ranges that trimming creates per stream. Further trimmed data stays on disk."""
 TRIM_SLACK_DIVISOR = 10
 """A stream is trimmed once it exceeds its retention size by a tenth, because fewer, larger trims are cheaper."""
 
@@ -53,12 +53,7 @@ def put_meta_and_free(ref: StreamRef, meta: StreamMeta) -> tuple[Write, ...]:
         return _put_meta_with_gap(ref, meta)
     if meta.freed == meta.head:
         return (PutMeta(ref, meta),)
-    writes: list[Write] = []
-    after = max(meta.freed, meta.own_start)
-    for gap in (*meta.gaps, Gap(meta.head, meta.head)):
-        if after < gap.after:
-            writes.append(DropRecords(ref, after, gap.after))
-        after = gap.upto
+    writes = _drop_around_gaps(ref, max(meta.freed, meta.own_start), meta.head, meta.gaps)
     if meta.compacted_prefix is not None and meta.compacted_prefix.upto <= meta.head:
         writes.append(compaction.drop_prefix(ref, meta.compacted_prefix))
         meta = replace(meta, compacted_prefix=None)
@@ -67,18 +62,24 @@ def put_meta_and_free(ref: StreamRef, meta: StreamMeta) -> tuple[Write, ...]:
 
 def _put_meta_with_gap(ref: StreamRef, meta: StreamMeta) -> tuple[Write, ...]:
     """Store ``meta`` for a stream with forks, freeing trimmed or deleted records past the range that forks need."""
-    last = meta.gaps[-1].upto if meta.gaps else 0
-    after = max(meta.freed, meta.own_start, meta.pinned_upto, last)
+    after = max(meta.freed, meta.own_start, meta.pinned_upto)
     upto = meta.tail if meta.deleted else meta.head
-    if upto <= after:
+    earlier = tuple(gap for gap in meta.gaps if gap.upto < after)
+    absorbed = meta.gaps[len(earlier) :]
+    if upto <= after or (len(earlier) >= MAX_GAPS and not meta.deleted):
         return (PutMeta(ref, meta),)
-    if meta.gaps and after == last:
-        gaps = (*meta.gaps[:-1], Gap(meta.gaps[-1].after, upto))
-    elif len(meta.gaps) < MAX_GAPS:
-        gaps = (*meta.gaps, Gap(after, upto))
-    else:
-        return (PutMeta(ref, meta),)
-    return DropRecords(ref, after, upto), PutMeta(ref, replace(meta, gaps=gaps))
+    gap = Gap(min(after, absorbed[0].after) if absorbed else after, upto)
+    return *_drop_around_gaps(ref, after, upto, absorbed), PutMeta(ref, replace(meta, gaps=(*earlier, gap)))
+
+
+def _drop_around_gaps(ref: StreamRef, after: int, upto: int, gaps: tuple[Gap, ...]) -> list[Write]:
+    """Return the writes that delete the records in ``(after, upto]``. A range must not be deleted twice."""
+    writes: list[Write] = []
+    for gap in (*gaps, Gap(upto, upto)):
+        if after < gap.after:
+            writes.append(DropRecords(ref, after, gap.after))
+        after = gap.upto
+    return writes
 
 
 def needs_trim(meta: StreamMeta, retain_bytes: int) -> bool:

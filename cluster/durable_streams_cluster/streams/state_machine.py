@@ -170,7 +170,7 @@ def _apply_across_shards(
 def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     ref = view.find(command.path)
     existing = view.meta(ref) if ref is not None else None
-    if ref is not None and existing is not None:
+    if ref is not None and existing is not None and not (existing.deleted and command.reuses_deleted_path):
         return Applied(_compare_existing(view, ref, existing, command))
     stream_id, state = view.group_state().allocate_stream_id()
     ref = StreamRef(view.slot_of(command.path), stream_id)
@@ -179,14 +179,14 @@ def _create(view: StreamView, command: Create, stamp: Stamp) -> Applied:
     if intents.has_remote_source(view, command):
         return Applied(*intents.store_intent(state, ref, command, stamp))
     if command.fork is not None:
-        attached = forks.attach_fork(view, command)
+        attached = forks.attach_fork(view, command, stream_id)
         if not isinstance(attached, tuple):
             return Applied(attached)
         origin, writes = attached
     meta = _build_meta(command, origin, stamp)
     if (rejection := _check_limits(view, command, meta)) is not None:
         return Applied(rejection)
-    return _store_stream(state, ref, meta, command, stamp, writes)
+    return _store_stream(state, ref, meta, command, stamp, (*writes, *forks.vacate_path(view, command.path)))
 
 
 def _conclude_intent(view: StreamView, command: CompleteFork | AbortFork, stamp: Stamp) -> Applied:
@@ -204,7 +204,8 @@ def _conclude_intent(view: StreamView, command: CompleteFork | AbortFork, stamp:
         return Applied(ForkAborted(violation), intents.abort_intent(view.group_state(), intent))
     state, removal = intents.remove_intent(view.group_state(), intent)
     state = raise_generation_floor(state, meta.generation)
-    return _store_stream(state, intent.pin.fork_ref, meta, request, stamp, (removal,))
+    writes = removal, *forks.vacate_path(view, command.path)
+    return _store_stream(state, intent.pin.fork_ref, meta, request, stamp, writes)
 
 
 def _build_meta(command: Create, origin: ForkOrigin | None, stamp: Stamp) -> StreamMeta:
@@ -274,7 +275,7 @@ def _check_limits(view: StreamView, command: Create, meta: StreamMeta) -> Stream
         return WouldStoreData()
     if command.quota is None or command.owner is None:
         return None
-    size_bytes = len(command.body) + meta.user_metadata_bytes + usage.lease_bytes(meta.leases)
+    size_bytes = len(command.body) + usage.stream_usage(meta).stored_bytes
     return usage.check_create(command.quota, view.usage(command.owner), size_bytes)
 
 

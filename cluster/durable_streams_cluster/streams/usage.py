@@ -4,6 +4,10 @@ An owner's usage is the sum over the metadata of its streams. It is updated incr
 never recomputed. Commands carry the quota, and the state machine compares it with the usage. A quota therefore holds
 exactly, whichever writes are in flight on whichever nodes of this shard. The usage on other shards also comes with the
 command, and is about a second old (``service.remote_usage``).
+
+A fork is charged for all the data that its ancestors may have to keep because of it. The owner of a source stops paying
+for data that it has deleted or trimmed. A fork therefore cannot hold another owner's quota, and every stored record is
+still charged to some owner.
 """
 
 from collections.abc import Callable
@@ -22,12 +26,9 @@ class OwnerUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The usage of one owner. Field order is the stored format: add fields only at the end and with a default."""
 
     streams: int = 0
-    """Number of streams, including soft-deleted ones."""
+    """Number of streams, excluding soft-deleted ones."""
     stored_bytes: int = 0
-    """Retained data, producer state, leases and user metadata.
-
-    Inherited data is charged to the owner of the fork's source.
-    """
+    """Own and inherited data, producer state, leases and user metadata."""
 
     def __add__(self, other: "OwnerUsage") -> "OwnerUsage":
         return OwnerUsage(self.streams + other.streams, self.stored_bytes + other.stored_bytes)
@@ -40,12 +41,15 @@ ZERO_USAGE = OwnerUsage()
 
 
 def stream_usage(meta: StreamMeta | None) -> OwnerUsage:
-    """Return one stream's contribution to its owner's usage, which is zero if ``meta`` is None."""
-    if meta is None:
+    """Return one stream's contribution to its owner's usage, which is zero if it is missing or soft-deleted."""
+    if meta is None or meta.deleted:
         return ZERO_USAGE
-    return OwnerUsage(
-        1, meta.own_data_bytes + meta.producer_bytes + meta.user_metadata_bytes + lease_bytes(meta.leases)
-    )
+    data_bytes = meta.own_data_bytes
+    if meta.forks:  # The forks pay for the trimmed records that they keep.
+        data_bytes -= meta.stored_bytes_upto(min(meta.head, meta.pinned_upto)) - meta.stored_bytes_upto(0)
+    if meta.parent is not None:
+        data_bytes += meta.parent.retained_bytes
+    return OwnerUsage(1, data_bytes + meta.producer_bytes + meta.user_metadata_bytes + lease_bytes(meta.leases))
 
 
 def lease_bytes(leases: tuple[Lease, ...]) -> int:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.streams.commands import Create, Pin, Unpin
-from durable_streams_cluster.streams.metadata import ForkOrigin, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import ForkOrigin, ForkParent, StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import EMPTY, UserMetadata
@@ -211,6 +211,10 @@ class StreamView(Protocol):
         """Return the pin of a fork on another shard."""
         ...
 
+    def pinned_upto(self, ref: StreamRef, without_fork_id: int) -> int:
+        """Return the highest ``ForkParent.pinned_upto`` of a stream's other forks, or 0."""
+        ...
+
     def usage(self, owner: str) -> OwnerUsage:
         """Return the storage usage of an owner."""
         ...
@@ -334,6 +338,12 @@ class PutProducer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: ProducerState
 
 
+class DropProducers(msgspec.Struct, frozen=True):
+    """Delete all producer states of a stream."""
+
+    ref: StreamRef
+
+
 class PutLease(msgspec.Struct, frozen=True):
     """Store a lease's final message and index entry, because the lease is new or its terms have changed."""
 
@@ -393,6 +403,20 @@ class DropPin(msgspec.Struct, frozen=True):
     pin: ForkPin
 
 
+class PutForkPoint(msgspec.Struct, frozen=True):
+    """Add a fork to its source's index of fork points."""
+
+    parent: ForkParent
+    fork_id: int
+
+
+class DropForkPoint(msgspec.Struct, frozen=True):
+    """Remove a fork from its source's index of fork points."""
+
+    parent: ForkParent
+    fork_id: int
+
+
 class QueueUnpin(msgspec.Struct, frozen=True):
     """Add an ``Unpin`` to the outbox."""
 
@@ -405,7 +429,7 @@ class DequeueUnpin(msgspec.Struct, frozen=True):
     fork_ref: StreamRef
 
 
-ForkWrite = PutIntent | DropIntent | PutPin | DropPin | QueueUnpin | DequeueUnpin
+ForkWrite = PutIntent | DropIntent | PutPin | DropPin | PutForkPoint | DropForkPoint | QueueUnpin | DequeueUnpin
 Write = (
     PutGroup
     | PutPath
@@ -415,6 +439,7 @@ Write = (
     | DropRecords
     | DropPrefix
     | PutProducer
+    | DropProducers
     | PutLease
     | DropLease
     | MoveExpiry

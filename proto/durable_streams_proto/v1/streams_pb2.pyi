@@ -825,22 +825,28 @@ class ListRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    FORKS_OF_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     """Lists only paths with this prefix. Empty matches all paths."""
     after: _builtins.str
     """Lists only paths that sort after this one, in UTF-8 byte order."""
     limit: _builtins.int
     """The page size: 1 to 1,000. Defaults to 100. A page ends early at about 1 MiB."""
+    forks_of: _builtins.str
+    """If set, lists only the direct and indirect forks of this path, for which the caller also needs the `list` scope.
+    A page may then be empty although more follow.
+    """
     def __init__(
         self,
         *,
         prefix: _builtins.str = ...,
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
+        forks_of: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "limit", b"limit", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "forks_of", b"forks_of", "limit", b"limit", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

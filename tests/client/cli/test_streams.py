@@ -44,6 +44,16 @@ def run(target: str, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.Captur
     return command
 
 
+def test_lists_and_deletes_forks_of_deleted_stream(run: Run) -> None:
+    source, fork, nested, other = (f"{uuid4().hex}/{name}" for name in ("source", "fork", "nested", "other"))
+    for command in (("create", source), ("create", other), ("fork", source, fork), ("fork", fork, nested)):
+        assert run(*command)[0] == 0
+    assert run("delete", source)[0] == run("delete", fork)[0] == 0
+    assert run("list", "--forks-of", source, "--no-header")[1].split()[::4] == [nested]
+    assert run("delete", source, "--forks-only") == (0, f"deleted: {nested}\n", "")
+    assert run("create", source)[0] == run("head", other)[0] == 0
+
+
 def test_stream_lifecycle(run: Run) -> None:
     path = uuid4().hex
     assert run("create", path, "--json", "--ttl", "1h") == (0, f"created: {path} (application/json)\n", "")

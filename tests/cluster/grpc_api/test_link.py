@@ -204,6 +204,7 @@ INVALID_COMMANDS: list[WriteCommand] = [
     replace(create("t"), quota=Quota(None, None)),
     replace(create("t"), max_bytes=2**40),
     replace(create("t"), default_ttl_s=1),
+    replace(create("t"), reuses_deleted_path=True),
     replace(create("t"), fork=Fork("s", None, 0), resolved_fork=ResolvedFork(1, 99)),
     replace(create("t"), fork=Fork("__ds/signing-keys", None, 0)),
     replace(create("t"), ttl_s=-1),

@@ -29,6 +29,7 @@ DATA_KEYS = st.one_of(
     st.builds(lambda s, e, p: describe_key("path", keys.path(s, e, p), s, e, p), SLOT, U32, PATH),
     st.builds(lambda s: describe_key("meta", keys.meta(*s), s), STREAM),
     st.builds(lambda s, p: describe_key("producer", keys.producer(*s, p), s, p), STREAM, PRODUCER),
+    st.builds(lambda s, upto, i: describe_key("fork", keys.fork_point(*s, upto, i), s, upto, i), STREAM, U64, U64),
     st.builds(lambda s, end: describe_key("record", keys.record(*s, end), s, end), STREAM, U64),
     st.builds(lambda e, o: describe_key("account", keys.usage(e, o), e, o), U32, PRODUCER),
     st.builds(
@@ -127,6 +128,7 @@ def test_keys_match_golden_bytes() -> None:
         "path": keys.path(5, 3, "a/b"),
         "meta": keys.meta(5, 3, 7),
         "producer": keys.producer(5, 3, 7, "p"),
+        "fork point": keys.fork_point(5, 3, 7, 9, 8),
         "record": keys.record(5, 3, 7, 9),
         "final message": keys.final_message(5, 3, 7, "p"),
         "lease": keys.lease(5, 3, 7, "p"),
@@ -147,6 +149,7 @@ def test_keys_match_golden_bytes() -> None:
         "path": "53000500000000000000030000000000000000612f62",
         "meta": stream + "4d",
         "producer": stream + "5070",
+        "fork point": stream + "5100000000000000090000000000000008",
         "record": stream + "520000000000000009",
         "final message": stream + "4f70",
         "lease": "5400000003000500000000000000000000000770",

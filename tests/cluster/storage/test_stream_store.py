@@ -280,7 +280,7 @@ def test_drop_does_not_read_large_stream(start: int, last: int) -> None:
     kv = CountingKv()
     harness = StoreHarness(kv)
     ends = [start + MAX_POINT_DELETE_BYTES // 2, start + MAX_POINT_DELETE_BYTES // 2 + last]
-    parent = ForkParent(StreamRef(REF.slot, 9), "parent", start, 1) if start else None
+    parent = ForkParent(StreamRef(REF.slot, 9), "parent", start, (1,)) if start else None
     fork = replace(meta(ends[-1]), parent=parent)
     harness.stage(PutPath("s", REF), PutMeta(REF, fork), PutProducer(REF, "p", ProducerState(0, 0, 1)))
     harness.stage(

@@ -127,8 +127,9 @@ class Machine:
         totals: dict[str, OwnerUsage] = {}
         for ref in self.refs:
             meta = self.store.meta(ref)
-            if meta is not None and meta.owner is not None:
-                starts = [max(meta.own_start, meta.freed), *(gap.upto for gap in meta.gaps)]
+            if meta is not None and meta.owner is not None and not meta.deleted:
+                charged_from = max(meta.own_start, meta.freed, min(meta.head, meta.pinned_upto))
+                starts = [max(charged_from, start) for start in (0, *(gap.upto for gap in meta.gaps))]
                 ends = [*(gap.after for gap in meta.gaps), meta.tail]
                 records = [
                     record
@@ -140,6 +141,7 @@ class Machine:
                 producer_bytes = sum(state_size(name) for stream, name in self.producers if stream == ref)
                 metadata = self.store.user_metadata(ref)
                 other_bytes = producer_bytes + (len(metadata.json) if metadata is not None else 0)
+                other_bytes += meta.parent.retained_bytes if meta.parent is not None else 0
                 for lease in meta.leases:
                     other_bytes += LEASE_OVERHEAD_BYTES + len(self.store.final_message(ref, lease.producer_id))
                 stream_usage = OwnerUsage(1, sum(len(record.body) for record in records) + other_bytes)
@@ -156,8 +158,8 @@ class Machine:
             "paths": {path: view.find(path) for path in self.paths},
             "metas": metas,
             "user metadata": {ref: view.user_metadata(ref) for ref in self.refs},
-            # The staged view may still show the producers of a dropped stream, whose ID is never reused.
-            "producers": {key: view.producer(*key) for key in self.producers if metas[key[0]] is not None},
+            # A view may still show the producers of a deleted stream, whose ID is never reused.
+            "producers": {key: view.producer(*key) for key in self.producers if (m := metas[key[0]]) and not m.deleted},
             "content": {
                 ref: [(r.end, r.body) for r in reading.records(view, ref, meta, meta.head)]
                 for ref in content_of
@@ -297,7 +299,7 @@ class Script(Machine):
         parts = [f"id={ref.id} tail={format_offset(meta.tail_offset)} generations={spans} touched={meta.touched_at}"]
         parts += [name for name in ("awaits_first_append", "closed", "deleted") if getattr(meta, name)]
         if meta.parent is not None:
-            parts.append(f"parent={meta.parent.path}@{meta.parent.fork_position} depth={meta.parent.depth}")
+            parts.append(f"parent={meta.parent.path}@{meta.parent.fork_position} depth={len(meta.parent.lineage)}")
         for name in (
             "head",
             "freed",

@@ -262,9 +262,13 @@ class StreamsMachine(RuleBasedStateMachine):
     @invariant()
     def every_offset_reads_what_follows_it(self) -> None:
         for path, model in self.streams.items():
-            _, meta = self.machine.lookup(path)
+            ref, meta = self.machine.lookup(path)
             assert (meta.deleted, meta.closed, meta.forks) == (model.deleted, model.closed, model.forks)
             assert meta.head == model.head
+            forks = [fork.parent for fork in map(self.machine.store.meta, self.machine.refs) if fork and fork.parent]
+            needed = [parent.pinned_upto for parent in forks if parent.ref == ref]
+            assert meta.pinned_upto == max(needed, default=0)
+            assert not meta.deleted or meta.own_data_bytes <= max(p.retained_bytes for p in forks if p.ref == ref)
             freed_upto = max(meta.freed, meta.own_start)
             if meta.forks:
                 freed_upto = max(freed_upto, meta.pinned_upto, *(gap.upto for gap in meta.gaps))

@@ -138,6 +138,7 @@ async def test_fork_chain_reads_through_all_shards(deployment: Deployment, route
             await stream.append(path)
             await source.delete()
         assert (await stream.read_all()).json() == paths
+        assert [fork.path async for fork in client.list(forks_of=paths[0])] == paths[-1:]
 
 
 async def test_worker_receives_pattern_matches_from_all_shards(deployment: Deployment, route: tuple[str, str]) -> None:

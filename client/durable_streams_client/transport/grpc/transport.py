@@ -153,9 +153,9 @@ class GrpcTransport:
             await self._invoke(lambda target: self._stub(target).Head, pb.HeadRequest(path=path), timeout_s, path=path)
         )
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> Listing:
+    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:
         """Call ``List``."""
-        request = pb.ListRequest(prefix=prefix, after=after, limit=limit)
+        request = pb.ListRequest(prefix=prefix, after=after, limit=limit, forks_of=forks_of)
         return codec.decode_list(await self._invoke(lambda target: self._stub(target).List, request, timeout_s))
 
     async def read(

@@ -218,9 +218,11 @@ class HttpTransport:
         """Send a HEAD."""
         return codec.decode_head(await self._request("HEAD", path, loop_time() + timeout_s))
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float) -> Listing:
+    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:
         """Send a GET to the base URL."""
         params = {"prefix": prefix, "after": after, "limit": str(limit)}
+        if forks_of:
+            params["forks_of"] = forks_of
         return codec.decode_list(await self._request("GET", "", loop_time() + timeout_s, params=params))
 
     async def read(

@@ -406,6 +406,11 @@ _LIST = Operation(
     parameters=[
         Query("prefix", "List only paths that start with this prefix."),
         Query("after", "List only paths that sort after this one."),
+        Query(
+            "forks_of",
+            "List only the direct and indirect forks of this path, for which the caller also needs `list`.",
+            {"type": "string", "minLength": 1},
+        ),
         Query("limit", "The maximum number of streams.", {**integer(1, MAX_LIST_LIMIT), "default": DEFAULT_LIST_LIMIT}),
         ACCEPT_ENCODING,
     ],
