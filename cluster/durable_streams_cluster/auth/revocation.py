@@ -4,6 +4,7 @@ After a policy change, the APIs ask live readers and streaming calls to reconnec
 continues without an error. That alone guarantees nothing: a call can be blocked on a slow client, and a download or an
 upstream request cannot reconnect. The monitor therefore checks every operation that is still running after
 ``GRACE_PERIOD_S``, and ends those that the policy no longer allows. The expiry of a token is not revocation.
+See docs/operations/security.md#what-outlasts-a-credential.
 """
 
 import asyncio

@@ -362,6 +362,7 @@ class HttpApp:
             self.auth.check_append_bytes(principal)
         budget = self._body_budget(principal)
         body = await self._receive_body(headers, request.receive, budget)
+        self.auth.check_not_expired(principal)  # The client decides how long the upload takes.
         if is_gzipped and body:
             return await self._decompressor.decompress(body, principal, budget)
         self.auth.charge(principal, append_bytes=len(body))

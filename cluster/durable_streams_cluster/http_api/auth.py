@@ -10,6 +10,7 @@ from durable_streams_cluster.auth.authenticator import Authenticator, Credential
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Authorize, Principal
 from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.errors import Unauthenticated
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.requests import ACCESS_TOKEN_PARAMETER
 
@@ -81,6 +82,12 @@ class HttpAuthenticator:
         if self._authenticator is None or (owner := principal.owner()) is None:
             return False
         return self._authenticator.limits_for(owner).has_owner_quota
+
+    def check_not_expired(self, principal: Principal) -> None:
+        """Raise Unauthenticated if the principal has expired since its request was authenticated."""
+        if self._authenticator is not None and principal.remaining_ms(self._clock.wall_ms()) <= 0:
+            message = "token expired during the upload; nothing was stored; repeat the request with a new token"
+            raise Unauthenticated(message, has_credentials=True)
 
     def check_append_bytes(self, principal: Principal) -> None:
         """Raise Overloaded if the principal's appends exceed its rate limit now. Charge nothing."""

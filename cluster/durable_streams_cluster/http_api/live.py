@@ -229,7 +229,8 @@ class LiveReads:
                 if reader.is_disconnected:
                     return None
                 next_page = await self._read_next_page(reader)
-                if next_page is None:
+                # A client that stalls a send can delay this read until long after the deadline.
+                if next_page is None or request.principal.remaining_ms(self._clock.wall_ms()) <= 0:
                     break
                 page = next_page
                 del next_page

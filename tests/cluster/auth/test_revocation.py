@@ -11,7 +11,9 @@ from durable_streams_client import tokens
 from durable_streams_cluster.auth import revocation
 from durable_streams_cluster.auth.authenticator import Authenticator, Credentials
 from durable_streams_cluster.auth.jwks import JwksCache
+from durable_streams_cluster.auth.jwt_verifier import LEEWAY_S
 from durable_streams_cluster.auth.policy import parse
+from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, AccessRevoked
 from durable_streams_cluster.common.clock import Clock, SystemClock
 from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations
@@ -20,9 +22,10 @@ from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import admin_pb2, streams_pb2
-from tests.cluster.auth.factories import POLICY, SIGNING_KEY, STATIC_TOKEN
+from tests.cluster.auth.factories import POLICY, SIGNING_KEY, STATIC_TOKEN, mint_token
 from tests.cluster.grpc_api.harness import grpc_node
 from tests.cluster.grpc_api.test_auth import fail_fetch
+from tests.cluster.http_api.test_auth import start_authenticated_app
 from tests.support import asgi
 from tests.support.http_stack import http_app
 from tests.support.virtual_time_node import SimulatedClock, append, content, create, settle, start_node
@@ -68,6 +71,53 @@ async def test_aborts_request_that_waits_for_its_client(request_line: str, polic
     with pytest.raises(ResponseAborted):
         await exchange.finish()
     assert (await content(world, "billing/1"), exchange.body) == (b"secret", b"")
+
+
+@pytest.mark.parametrize("request_line", ["POST /v1/stream/billing/1", "GET /v1/stream/billing/1?offset=-1&live=sse"])
+async def test_client_cannot_stall_request_until_after_its_token_has_expired(request_line: str) -> None:
+    world = await start_node()
+    app = http_app(
+        world.streams, world.limits, world.clock, world.metrics, authenticator=make_authenticator(world.clock)
+    )
+    await world.streams.submit(create("billing/1"))
+    token = mint_token(BILLING_SCOPE, exp=world.clock.wall_ms() // 1000 - LEEWAY_S + 2)
+    exchange = asgi.parse(f"{request_line}\nauthorization: Bearer {token}\ncontent-type: text/plain\n\nslow")
+    exchange.more_body = exchange.paused = True
+    exchange.start(app)
+    await asyncio.sleep(3)
+    await world.streams.submit(append("billing/1", b"secret"))
+    exchange.more_body = False
+    exchange.send_chunk(b" body")
+    exchange.resume_reading()
+    await exchange.finish()
+    assert exchange.status == (401 if exchange.method == "POST" else 200)
+    assert b"secret" not in exchange.body
+    assert await content(world, "billing/1") == b"secret"
+
+
+async def test_fork_and_writer_lease_outlast_revocation() -> None:
+    server = await start_authenticated_app()
+    lease = "stream-lease-duration: 60\nstream-lease-final-message: gone"
+    fork = await server.request(f"PUT /v1/stream/f\nstream-forked-from: /v1/stream/chats/1\n{lease}\n\n", "all:*")
+    assert fork.status == 201
+    server.authenticator.set_policy(parse(REVOKED))
+    assert (await server.request("PATCH /v1/stream/f\nstream-lease: renew\n\n", "all:*")).status == 401
+    lease_manager = asyncio.create_task(server.world.streams.leases.run())
+    await asyncio.sleep(70)
+    lease_manager.cancel()
+    assert await content(server.world, "f") == await content(server.world, "chats/1") + b"gone"
+
+
+@pytest.mark.parametrize("method", ["Follow", "Write"])
+@pytest.mark.loop("asyncio")
+async def test_ends_idle_call_when_its_token_expires(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Principal, "remaining_ms", lambda *_: 1)
+    async with grpc_node(authenticator=make_authenticator(SystemClock())) as node:
+        token = tokens.mint(SIGNING_KEY, allow=["all:*"])
+        call = getattr(node.stub, method)(metadata=(("authorization", f"Bearer {token}"),), timeout=30)
+        if method == "Write":
+            assert (await call.read()).draining
+        assert await call.code() is not grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 async def test_checks_operation_that_starts_after_the_change() -> None:

@@ -176,6 +176,16 @@ async def test_revoked_claimant_loses_its_lease() -> None:
         assert ((await node.claim_as("ada"))[0], await node.status()) == (200, "active")
 
 
+async def test_worker_token_outlasts_expiry_of_claimant() -> None:
+    async with secure_node() as node:
+        await node.send("ada", "PUT", body=pull_spec(lease_ttl_ms=600_000))
+        await node.write("a/1", 1)
+        token = mint_token("all:*", sub="ann")
+        _, grant = await node.send(token, "POST", "sub/claim", {"worker": "w"})
+        await asyncio.sleep(100)
+        assert ((await node.send(token, "GET"))[0], await node.heartbeat(grant)) == (401, 200)
+
+
 async def test_expiry_does_not_suspend_but_key_removal_does() -> None:
     async with secure_node() as node:
         token = mint_token("read+subscribe:a/", sub="ann")

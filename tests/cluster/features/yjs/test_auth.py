@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from durable_streams_cluster.auth.jwt_verifier import LEEWAY_S
 from durable_streams_cluster.features.yjs.wiring import FEATURE
 from tests.cluster.http_api.test_auth import AuthenticatedApp
 from tests.support import asgi
@@ -65,6 +66,15 @@ async def test_reauthentication_ends_awareness_read() -> None:
     gateway.authenticator.invalidate_principals()
     await asyncio.sleep(5)
     assert sse_read.done
+
+
+@pytest.mark.parametrize("query", ["offset=now&live=sse", "awareness=default&offset=now&live=sse"])
+async def test_token_expiry_ends_live_read(query: str) -> None:
+    gateway = AuthenticatedYjsApp(await start_node())
+    await gateway.request(f"PUT {DOC}", "all:yjs/")
+    sse_read = gateway.begin(f"GET {DOC}?{query}", "read:yjs/", exp=gateway.world.clock.wall_ms() // 1000)
+    await asyncio.sleep(LEEWAY_S + 1)
+    assert (sse_read.status, sse_read.done) == (200, True)
 
 
 async def test_document_stream_is_not_accessible_through_base_api() -> None:
