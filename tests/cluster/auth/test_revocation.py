@@ -82,8 +82,11 @@ async def test_client_cannot_stall_request_until_after_its_token_has_expired(req
     await world.streams.submit(create("billing/1"))
     token = mint_token(BILLING_SCOPE, exp=world.clock.wall_ms() // 1000 - LEEWAY_S + 2)
     exchange = asgi.parse(f"{request_line}\nauthorization: Bearer {token}\ncontent-type: text/plain\n\nslow")
-    exchange.more_body = exchange.paused = True
+    exchange.more_body = True
     exchange.start(app)
+    await settle()
+    exchange.paused = True
+    await world.streams.submit(append("billing/1", b"stall,"))
     await asyncio.sleep(3)
     await world.streams.submit(append("billing/1", b"secret"))
     exchange.more_body = False
@@ -92,7 +95,7 @@ async def test_client_cannot_stall_request_until_after_its_token_has_expired(req
     await exchange.finish()
     assert exchange.status == (401 if exchange.method == "POST" else 200)
     assert b"secret" not in exchange.body
-    assert await content(world, "billing/1") == b"secret"
+    assert await content(world, "billing/1") == b"stall,secret"
 
 
 async def test_fork_and_writer_lease_outlast_revocation() -> None:
