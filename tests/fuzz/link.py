@@ -48,6 +48,7 @@ SEEDS = (
     *(_batch(messages.Follow(1, "s", _AT), messages.Write(1, command)) for command in _COMMANDS),
     *(_batch(messages.Read.create(1, "s", at, 1, 1)) for at in (_AT, OffsetSentinel.NOW, Tail(1, _AT), Since(1))),
     _batch(messages.Hello(0), messages.Head(1, "s"), messages.ListStreams(2, "s", "", 10), messages.Cancel(1)),
+    _batch(messages.ReadLastStreamId(1, "s")),
     _batch(messages.Call(1, "m", b"", True), messages.Credit(1, 1)),
     b"\4\0\0\0\0" + FRAME_SEPARATOR + b"\3\0\0\0\0" + messages.encode(messages.Head(1, "s")),
 )

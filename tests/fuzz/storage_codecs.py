@@ -288,6 +288,6 @@ def draw_command(provider: DataProvider) -> c.Command:
             records = tuple(provider.list_of(lambda: c.CompactedRecord(number(), provider.chunk())))
             return c.Compact(text(), number(), number(), records, number(), number(), number(), number())
         case 7:
-            return c.ConditionalDelete(text(), number())
+            return c.Delete(text(), number())
         case _:
             return c.RescheduleExpiry(text(), number())

@@ -109,6 +109,25 @@ async def assert_matches_model(world: World, model: Model) -> None:
             assert (await head(world, path)).status == (410 if path in model.soft_deleted else 404)
 
 
+def in_log_order(names: tuple[str, ...]) -> list[str]:
+    """Return concurrent operations in the order in which a node proposes them.
+
+    A delete waits for the result of an earlier create at its path, and later writes to the path wait for the delete.
+    """
+    created: set[str] = set()
+    deferred: dict[str, list[str]] = {}
+    immediate: list[str] = []
+    for name in names:
+        verb, path = name.split()
+        if path in deferred or (verb == "delete" and path in created):
+            deferred.setdefault(path, []).append(name)
+        else:
+            immediate.append(name)
+        if verb in ("create", "fork"):
+            created.add(path)
+    return immediate + [name for waiting in deferred.values() for name in waiting]
+
+
 async def run_race(order: tuple[str, ...], sizes: tuple[int, ...], setup: tuple[str, ...]) -> None:
     world, model = await start_node(), Model()
     for name in ("create s", "append s", *setup):
@@ -117,7 +136,8 @@ async def run_race(order: tuple[str, ...], sizes: tuple[int, ...], setup: tuple[
     for size in sizes:
         names = order[position : position + size]
         exchanges = await start_concurrently(world, [OPERATIONS[name] for name in names])
-        assert [exchange.status for exchange in exchanges] == [model.apply(name) for name in names]
+        statuses = {name: exchange.status for name, exchange in zip(names, exchanges, strict=True)}
+        assert statuses == {name: model.apply(name) for name in in_log_order(names)}
         position += size
         await assert_matches_model(world, model)
     restarted = await start_node(world.kv)

@@ -7,6 +7,7 @@ Modules:
     validation: Request rules that apply to both HTTP and gRPC.
     shards: Calls between shards.
     future: The pending outcome of a write.
+    incarnation: Binding of destructive writes to the incarnation of their stream.
     watch: Change notifications for live readers.
     live_cursor: The position of a live read, which every protocol uses.
     backpressure: Read backpressure, through a memory budget for unsent responses.

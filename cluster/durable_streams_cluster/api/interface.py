@@ -322,12 +322,17 @@ class StreamService(ReadSource, Protocol):
         """Return the highest stream ID known here for the shard of ``path``. Its later streams have higher IDs."""
         ...
 
+    async def read_last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID of the shard of ``path``, with a linearizable read."""
+        ...
+
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Submit a write, and return the future of its outcome.
 
         An error is either raised immediately or delivered through the future. One caller's writes to a stream are
         applied in call order, so the caller can pipeline them without waiting for results. Only an urgent command,
-        such as a lease heartbeat, may overtake earlier writes.
+        such as a lease heartbeat, may overtake earlier writes. A destructive write never affects a stream that is
+        created after its future has a result (see ``incarnation``).
 
         Raises:
             BadRequest: The command is too large, violates its prefix policy, or is not a ``WriteCommand``.

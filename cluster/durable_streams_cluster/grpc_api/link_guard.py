@@ -60,6 +60,10 @@ class LinkGuard:
         """Return the highest stream ID known here for the shard of ``path``."""
         return self._streams.last_stream_id(path)
 
+    async def read_last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID of the shard of ``path``, with a linearizable read."""
+        return await self._streams.read_last_stream_id(self._validate_path(path))
+
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Validate and submit a write. Count it if it is an append that stores data."""
         if type(command) is not Append:

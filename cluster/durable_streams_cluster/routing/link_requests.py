@@ -10,7 +10,16 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.routing.link_calls import CallExecutor
 from durable_streams_cluster.routing.link_follow import follow_stream
 from durable_streams_cluster.routing.link_replies import ReplyThrottle, check_size, to_reportable
-from durable_streams_cluster.routing.messages import Call, Follow, Head, ListStreams, Read, Request, encode_reply
+from durable_streams_cluster.routing.messages import (
+    Call,
+    Follow,
+    Head,
+    ListStreams,
+    Read,
+    ReadLastStreamId,
+    Request,
+    encode_reply,
+)
 
 MAX_REQUESTS = 40_000
 """Maximum number of open live reads on a link. The same limit applies separately to its other reads and calls.
@@ -21,7 +30,7 @@ MAX_SMALL_REPLY_BYTES = 16 * MIB
 """Maximum size of the small replies that are queued on a link. Above it, the node closes the link.
 
 Closing a link leaves its writes with unknown outcomes, so the node applies backpressure from half of this limit. It
-rejects ``Head`` and ``ListStreams``. It delays the reply to a call instead, because the call may have had an effect.
+rejects the reads that have small replies. It delays the reply to a call instead, because it may have had an effect.
 """
 
 
@@ -102,6 +111,8 @@ class RequestExecutor:
                 result = await streams.head(request.path)
             case ListStreams():
                 result = await streams.list_streams(request.prefix, request.after, request.limit, request.forks_of)
+            case ReadLastStreamId():
+                result = await streams.read_last_stream_id(request.path)
             case Follow():
                 result = await follow_stream(request, streams, self._throttle)
             case Call():

@@ -108,8 +108,7 @@ class ServerLink(Endpoint[ClientMessage]):
         self._writes.submit_batch(messages, self._dispatch)
 
     def on_tick(self) -> None:
-        """Check for a stall of this process, and send the shard's status if it has changed."""
-        self._writes.on_tick()
+        """Send the shard's status if it has changed."""
         self._send_status()
 
     def on_flushed(self, backlog_bytes: int) -> None:

@@ -16,7 +16,6 @@ from typing import Any
 from durable_streams_cluster.api.future import WriteResult
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown
-from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import Endpoint
 from durable_streams_cluster.routing.link_replies import to_reportable
 from durable_streams_cluster.routing.messages import (
@@ -32,13 +31,6 @@ from durable_streams_cluster.streams.outcomes import Appended
 
 DRAIN_TIMEOUT_S = 0.5
 """Time for which a draining link still submits writes. The client sent them before it received ``Draining``."""
-MAX_STALL_S = DEAD_AFTER_S / 2
-"""Longest pause of this process after which its links still submit writes.
-
-During a longer pause, a client may have closed its link and sent newer writes to another member. Older writes that are
-still in the socket would then be applied after the newer ones. The node therefore ignores them and drains the link. If
-the client is still connected, it resends them on a new link.
-"""
 
 UseTraceParent = Callable[[str], AbstractContextManager[object]]
 """Returns a context in which new spans belong to the trace with the given W3C ``traceparent``."""
@@ -70,14 +62,12 @@ class WriteSubmitter:
         self._send_status = send_status
         self._on_ended = on_ended
         self._loop = asyncio.get_running_loop()
-        self._last_tick_s = self._loop.time()
         self._pending_writes = 0
         self._is_draining = False
         self._accepts_writes = True
 
     def submit_batch(self, messages: list[ClientMessage], on_other: Callable[[ClientMessage], None]) -> None:
         """Submit the writes among ``messages`` in order, and pass every other message to ``on_other``."""
-        self._check_stall()
         for message in messages:
             if type(message) is not Write:
                 on_other(message)
@@ -106,11 +96,6 @@ class WriteSubmitter:
             self._link.send_urgent(encode(Draining()))
             self._loop.call_later(DRAIN_TIMEOUT_S, self._stop_accepting_writes)
 
-    def on_tick(self) -> None:
-        """Record that this process is running, and drain the link if it has stalled since the last tick."""
-        self._check_stall()
-        self._last_tick_s = self._loop.time()
-
     def on_link_closed(self) -> None:
         """Ignore all further writes. Those that were submitted continue."""
         self._accepts_writes = False
@@ -128,11 +113,6 @@ class WriteSubmitter:
             self._link.send_urgent(encode(WriteReply(write_id, *encode_result(result))))
         if not (self._accepts_writes or self._pending_writes):
             self._end_writes()
-
-    def _check_stall(self) -> None:
-        if self._loop.time() - self._last_tick_s > MAX_STALL_S:
-            self.drain()
-            self._stop_accepting_writes()
 
     def _stop_accepting_writes(self) -> None:
         if self._accepts_writes:

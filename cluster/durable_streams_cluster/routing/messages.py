@@ -139,7 +139,14 @@ class Cancel(_Message, frozen=True, tag=9):
     id: int
 
 
-Request = Read | Head | ListStreams | Follow | Call
+class ReadLastStreamId(_Message, frozen=True, tag=10):
+    """A linearizable read of the highest stream ID of the shard that owns ``path``."""
+
+    id: int
+    path: str
+
+
+Request = Read | Head | ListStreams | Follow | Call | ReadLastStreamId
 ClientMessage = Hello | Write | Request | Credit | Cancel
 
 # ---------------------------------------------------------------------------------------------------- server to client
@@ -210,7 +217,8 @@ class _Failure(_Message, frozen=True):
 
 encode = msgspec.msgpack.Encoder().encode
 
-_RESULT_TYPES = (*get_args(Outcome), *get_args(ReadRejected), Page, StreamInfo, Listing, bytes, type(None), _Failure)
+_READ_RESULT_TYPES = (*get_args(ReadRejected), Page, StreamInfo, Listing, int)
+_RESULT_TYPES = (*get_args(Outcome), *_READ_RESULT_TYPES, bytes, type(None), _Failure)
 _RESULT_DECODERS = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in _RESULT_TYPES}
 _ERROR_TYPES: dict[str, Any] = {
     kind.__name__: kind

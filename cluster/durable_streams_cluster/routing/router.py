@@ -51,6 +51,10 @@ class Router:
         """Return the highest stream ID known here for each shard."""
         return [shard.last_stream_id("") for shard in self.shards]
 
+    async def read_last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID of the shard of ``path``, with a linearizable read."""
+        return await self._routes[path].read_last_stream_id(path)
+
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Submit a write to the shard of its path. A fork is created by its own shard, not by that of its source."""
         return self._routes[command.path].submit(command)

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.incarnation import IncarnationBinder
 from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadRejected, ReadStart, StreamInfo
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.watch import PathWatch
@@ -30,6 +31,7 @@ from durable_streams_cluster.routing.messages import (
     Head,
     ListStreams,
     Read,
+    ReadLastStreamId,
     Request,
     ShardStatus,
     encode,
@@ -54,7 +56,7 @@ class ShardClient:
 
     Attributes:
         tailers: The live reads, one for each watched stream.
-        routed_reads: The number of reads, ``head`` requests and listings that needed the shard.
+        routed_reads: The number of reads, ``head`` requests, listings and bindings that needed the shard.
     """
 
     def __init__(
@@ -87,7 +89,8 @@ class ShardClient:
         self._is_control_link = shard == ANY_SHARD
         self._on_status_change = on_status_change
         self._reported_status: tuple[bool, str, int] | None = None
-        self._writes = WriteQueue(self._name, limits, metrics.commit_sampler, self.start)
+        binder = IncarnationBinder(self.read_last_stream_id)
+        self._writes = WriteQueue(self._name, limits, metrics.commit_sampler, binder, self.start)
         self._writes.traceparent = traceparent
         self.on_write_result = self._writes.complete
         self._connector = Connector(shard, self._name, members, dial, self)
@@ -158,6 +161,11 @@ class ShardClient:
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID that the shard has reported."""
         return status.last_stream_id if (status := self.status) is not None else 0
+
+    async def read_last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID of the shard of ``path``, with a linearizable read."""
+        stream_id: int = await self._query(lambda new: ReadLastStreamId(new, path), _now_s())
+        return stream_id
 
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Send a write to the shard. A heartbeat shares neither a queue nor a limit with other writes."""

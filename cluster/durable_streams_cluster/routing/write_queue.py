@@ -4,19 +4,22 @@ Invariant: all unanswered writes to one path are on one link, or have not been s
 queue while an earlier write to its path is queued, or in flight on a previous link. Only lease heartbeats are
 exempt. A write is resent only if the server has promised that it was not submitted. The server then submits no later
 write of that link either.
+
+A destructive write stays in the queue until it is bound (``api.incarnation``). If it fails there, it is never sent.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from operator import attrgetter
 
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
+from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, validate_write_command
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, MIN_TRANSFER_BYTES_PER_S, URGENT_HEADROOM, Limits
 from durable_streams_cluster.routing.client_link import ClientLink
 from durable_streams_cluster.routing.messages import Write, encode
-from durable_streams_cluster.streams.commands import Append, WriteCommand
+from durable_streams_cluster.streams.commands import Append, Create, WriteCommand
 from durable_streams_cluster.telemetry.metrics import LatencySampler
 
 QUEUE_TIMEOUT_S = 5.0
@@ -42,17 +45,26 @@ class _PendingWrite(WriteFuture, eq=False, kw_only=True):
     """The link that the write was sent on, or None while it is queued."""
     transfer_bytes: int = 0
     """The bytes of this write and of those that were in flight before it, which extend its timeout."""
+    binding: asyncio.Task[None] | None = None
+    """The task that binds the write, until it has done so."""
 
 
 class WriteQueue:
-    """The pending writes to one shard. None of them has a task, an asyncio future or a timer.
+    """The pending writes to one shard. Only an unbound write has a task, and none has a timer.
 
     Attributes:
         inflight_bytes: The size of the pending writes, including their estimated overhead.
         traceparent: Returns the W3C ``traceparent`` of the caller's span. None if tracing is disabled.
     """
 
-    def __init__(self, name: str, limits: Limits, sampler: LatencySampler, on_queued: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        name: str,
+        limits: Limits,
+        sampler: LatencySampler,
+        binder: IncarnationBinder,
+        on_queued: Callable[[], None],
+    ) -> None:
         """Create an empty queue.
 
         ``name`` identifies the shard in error messages. ``on_queued`` is called for each write that cannot be sent at
@@ -61,6 +73,7 @@ class WriteQueue:
         self._name = name
         self._limits = limits
         self._sampler = sampler
+        self._binder = binder
         self._on_queued = on_queued
         self._writes: dict[int, _PendingWrite] = {}
         self._queued: dict[int, _PendingWrite] = {}
@@ -90,7 +103,8 @@ class WriteQueue:
         self._last_id = write_id = self._last_id + 1
         # The server cannot decode any other command, and would close the link with all of its writes.
         is_heartbeat = type(command) is not Append and validate_write_command(command).is_urgent(command)
-        message = encode(Write(write_id, command, self.traceparent() if self.traceparent is not None else ""))
+        traceparent = self.traceparent() if self.traceparent is not None else ""
+        message = encode(Write(write_id, command, traceparent))
         size, limits, path = len(message) + WRITE_OVERHEAD_BYTES, self._limits, command.path
         if self.inflight_bytes + size > limits.max_inflight_bytes or len(self._writes) >= limits.max_pending_proposals:
             self._check_overload(is_heartbeat=is_heartbeat)
@@ -107,6 +121,12 @@ class WriteQueue:
         self.inflight_bytes += size
         write.transfer_bytes = self.inflight_bytes - len(self._writes) * WRITE_OVERHEAD_BYTES
         link = self._link
+        if type(command) is not Append or command.close or command.release_lease:
+            if type(command) is Create:
+                self._binder.track_create(path, write)
+            elif needs_binding(command):
+                write.binding = asyncio.create_task(self._bind(write, self._binder.prepare(command), traceparent))
+                link = None
         if link is not None and is_heartbeat:
             write.link = link
             link.send_urgent(message)
@@ -126,6 +146,18 @@ class WriteQueue:
             write.add_done_callback(self._sampler.start())
         return write
 
+    async def _bind(self, write: _PendingWrite, bind: Callable[[], Awaitable[WriteCommand]], traceparent: str) -> None:
+        """Replace the message of a queued write with that of its bound command. ``complete`` cancels this."""
+        try:
+            message = encode(Write(write.id, await bind(), traceparent))
+        except Exception as error:
+            write.binding = None
+            self.complete(write.id, error)
+        else:
+            self.inflight_bytes += len(message) - len(write.message)
+            write.message, write.binding = message, None
+        self._schedule_dispatch()
+
     def complete(self, write_id: int, result: WriteResult) -> None:
         """Deliver the result of a write, unless it has timed out."""
         write = self._writes.pop(write_id, None)
@@ -134,6 +166,8 @@ class WriteQueue:
         self.inflight_bytes -= len(write.message) + WRITE_OVERHEAD_BYTES
         if write.link is None:
             del self._queued[write_id]
+            if write.binding is not None:
+                write.binding.cancel()
         elif write.link is not self._link and not write.is_heartbeat:
             self._leaving[write.path] -= 1
             if not self._leaving[write.path]:
@@ -189,7 +223,7 @@ class WriteQueue:
             age_s = now_s - write.submitted_s
             if write.link is None:
                 if write.is_heartbeat or age_s >= QUEUE_TIMEOUT_S:
-                    cause = problem if self._link is None else "an earlier write to the stream has no outcome yet"
+                    cause = problem if self._link is None else self._explain_wait(write)
                     self.complete(write.id, Unavailable(f"{cause}; nothing was stored"))
                 continue
             transfer_s = min(write.transfer_bytes / MIN_TRANSFER_BYTES_PER_S, limits.max_proposal_wait_s)
@@ -197,6 +231,11 @@ class WriteQueue:
                 cause = f"no response from {self._name} within {age_s:.1f} s"
                 self.complete(write.id, OutcomeUnknown(f"{cause}; the write may or may not have been stored"))
         self._dispatch()
+
+    def _explain_wait(self, write: _PendingWrite) -> str:
+        if write.binding is not None:
+            return f"{self._name} did not confirm the stream's incarnation in time"
+        return "an earlier write to the stream has no outcome yet"
 
     def _check_overload(self, *, is_heartbeat: bool) -> None:
         """Raise Overloaded for a write that exceeds the limits, unless it is the only one or a heartbeat."""
@@ -216,13 +255,15 @@ class WriteQueue:
             asyncio.get_running_loop().call_soon(self._dispatch)
 
     def _dispatch(self) -> None:
-        """Send the queued writes that no earlier write holds back."""
+        """Send the queued writes that are bound and that no earlier write holds back."""
         self._is_dispatch_scheduled = False
         if (link := self._link) is not None:
+            blocked_paths = set(self._leaving)
             for write in tuple(self._queued.values()):
                 if write.is_heartbeat:
                     link.send_urgent(write.message)
-                elif write.path in self._leaving:
+                elif write.binding is not None or write.path in blocked_paths:
+                    blocked_paths.add(write.path)
                     continue
                 else:
                     link.send(write.message, write.path)

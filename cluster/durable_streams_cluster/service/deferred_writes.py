@@ -25,12 +25,12 @@ class DeferredWrites:
         self,
         command: WriteCommand,
         size: int,
-        wait: Callable[[], Awaitable[object]] | None,
+        prepare: Callable[[], Awaitable[WriteCommand]] | None,
         submit: Callable[[WriteCommand, int], WriteFuture],
     ) -> WriteFuture:
-        """Call ``submit`` once ``wait`` has returned and the earlier writes to the path have been passed on.
+        """Call ``submit`` once ``prepare`` has returned and the earlier writes to the path have been passed on.
 
-        An exception from either function becomes the result of the write.
+        ``prepare`` returns the command to submit. An exception from either function becomes the result of the write.
 
         Raises:
             ClusterError: Admission control rejects the write.
@@ -41,13 +41,12 @@ class DeferredWrites:
         async def run() -> None:
             try:
                 try:
-                    if wait is not None:
-                        await wait()
+                    prepared = await prepare() if prepare is not None else command
                 finally:
                     if previous is not None:
                         await previous
                     self._group.release(size)  # Submitting reserves this memory again.
-                submit(command, size).add_done_callback(future.set_result)
+                submit(prepared, size).add_done_callback(future.set_result)
             except StorageError as error:
                 future.set_result(self._group.fail(error))
             except Exception as error:

@@ -18,6 +18,7 @@ from itertools import chain, islice
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
 from durable_streams_cluster.api.interface import (
     BadOffset,
     ListedStream,
@@ -134,6 +135,8 @@ class LocalStreamService:
         self.retention = RetentionManager(group, policies, self.inherited)
         self.leases = LeaseManager(group)
         self.expiry = ExpiryManager(group, policies, self.leases)
+        self._binder = IncarnationBinder(self.read_last_stream_id)
+        self._binding = DeferredWrites(group)
         self._validators = validators
         self._validating = DeferredWrites(group)
         self._validation_permits = WorkQueue()
@@ -160,10 +163,10 @@ class LocalStreamService:
         self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
         self._build_permits = WorkQueue(MAX_PAGE_BUILDS)
-        # A write passes three stages in order: prefix policies, owner quotas and fork resolution. Each stage passes it
-        # on or queues it. The chain omits the stages that this node is not configured for.
+        # A write passes four stages in order: binding, prefix policies, owner quotas and fork resolution. Each stage
+        # passes it on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
-        self._submit: _Stage = self._validate if policies else self._submit_validated
+        self._submit_bound: _Stage = self._validate if policies else self._submit_validated
         self.watches = LocalWatches(group.notifier, self._appended_page, group.metrics)
 
     # ------------------------------------------------------------------------------------------------------- writes
@@ -172,11 +175,19 @@ class LocalStreamService:
         """Return the highest stream ID that this node has applied."""
         return self._view.group_state().next_stream_id - 1
 
+    async def read_last_stream_id(self, path: str) -> int:
+        """Return the highest stream ID of this shard, with a linearizable read."""
+        await self._read_barrier()
+        return self.last_stream_id(path)
+
     def submit(self, command: WriteCommand) -> WriteFuture:
-        """Check a write against its prefix policy and its owner's quota, and propose it."""
+        """Bind a write if it is destructive, check it against its prefix policy and quota, and propose it."""
         if type(command) is not Append:
             return self._submit_other(command)
-        future = self._submit(command, COMMAND_OVERHEAD_BYTES + len(command.body))
+        if command.close or command.release_lease or self._binding.last_by_path:
+            future = self._bind(command, COMMAND_OVERHEAD_BYTES + len(command.body))
+        else:
+            future = self._submit_bound(command, COMMAND_OVERHEAD_BYTES + len(command.body))
         if self.retention.is_enabled:
             future.add_done_callback(lambda _: self.retention.on_append(command.path))
         return future
@@ -186,28 +197,40 @@ class LocalStreamService:
         size = COMMAND_OVERHEAD_BYTES + properties.payload_bytes(command)
         if properties.is_urgent(command):  # It must not wait for the checks of earlier writes.
             return self._group.propose(command, size)
-        if not properties.removes_data:
-            return self._submit(command, size)
-        ref = self._view.find(command.path)
-        future = self._submit(command, size)
+        ref = self._view.find(command.path) if properties.removes_data else None
+        future = self._bind(command, size)
+        if type(command) is Create:
+            self._binder.track_create(command.path, future)
         if ref is not None:
             future.add_done_callback(lambda result: self.expiry.forget(ref) if isinstance(result, Deleted) else None)
-        return self._outbox.deliver_after(future)
+        return self._outbox.deliver_after(future) if properties.removes_data else future
+
+    def _bind(self, command: WriteCommand, size: int) -> WriteFuture:
+        """Bind a destructive write to the streams that exist now. Later writes to its path wait for it."""
+        if needs_binding(command):
+            is_view_current = self._group.is_sole_voter and self._group.is_active_leader
+            if not is_view_current or command.path in self._binder.pending_creates:
+                return self._binding.defer(command, size, self._binder.prepare(command), self._submit_bound)
+            command = replace(command, max_stream_id=self.last_stream_id(command.path))
+        if command.path in self._binding.last_by_path:
+            return self._binding.defer(command, size, None, self._submit_bound)
+        return self._submit_bound(command, size)
 
     def _validate(self, command: WriteCommand, size: int) -> WriteFuture:
         """Check a write against its prefix policy. Raises BadRequest if the policy rejects it."""
         steps = self._check_policy(command)
         for _ in steps:  # The check of a small write finishes without yielding.
-            wait = partial(self._finish_validation, steps, size)
-            return self._validating.defer(command, size, wait, self._submit_validated)
+            finish = partial(self._finish_validation, command, steps, size)
+            return self._validating.defer(command, size, finish, self._submit_validated)
         if command.path in self._validating.last_by_path:
             return self._validating.defer(command, size, None, self._submit_validated)
         return self._submit_validated(command, size)
 
-    async def _finish_validation(self, steps: Iterator[None], size: int) -> None:
+    async def _finish_validation(self, command: WriteCommand, steps: Iterator[None], size: int) -> WriteCommand:
         async with self._validation_permits.permit(size):
             for _ in steps:
                 await asyncio.sleep(0)
+        return command
 
     def _apply_quota(self, command: WriteCommand, size: int) -> WriteFuture:
         authenticator = self._authenticator

@@ -91,9 +91,7 @@ class QuotaGate:
         """
         owner = self._find_owner(command)
         if self._find_violation(command, owner) is not None:
-            future = self.deferred.defer(
-                command, size, partial(self._expiry.lookup, command.path), self._recheck_and_propose
-            )
+            future = self.deferred.defer(command, size, partial(self._catch_up, command), self._recheck_and_propose)
         elif command.path in self.deferred.last_by_path:
             future = self.deferred.defer(command, size, None, self._propose)
         else:
@@ -107,6 +105,10 @@ class QuotaGate:
         self._deletes_in_flight[owner] -= 1
         if not self._deletes_in_flight[owner]:
             del self._deletes_in_flight[owner]
+
+    async def _catch_up(self, command: WriteCommand) -> WriteCommand:
+        await self._expiry.lookup(command.path)
+        return command
 
     def _recheck_and_propose(self, command: WriteCommand, size: int) -> WriteFuture:
         if (violation := self._find_violation(command, self._find_owner(command))) is not None:

@@ -135,7 +135,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     reject_unless_noop: bool = False
     """Same meaning as ``Create.reject_unless_noop``."""
     max_stream_id: int | None = None
-    """Treat a stream with a higher ID as missing. This keeps a resent append out of a recreated stream."""
+    """Treat a stream with a higher ID as missing. This keeps a late or resent write out of a recreated stream."""
     release_lease: bool = False
     """Whether to release the lease of ``producer``, if it has one, with this append. ``body`` may then be empty."""
 
@@ -176,12 +176,8 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Delete a stream, or soft-delete it if it has forks."""
 
     path: str
-
-
-class ConditionalDelete(Delete, frozen=True, array_like=True, tag=25):
-    """Delete a stream only if it has this ID. A stream that was recreated at the path counts as missing."""
-
-    stream_id: int
+    max_stream_id: int | None = None
+    """Same meaning as ``Append.max_stream_id``."""
 
 
 class ReplaceMetadata(msgspec.Struct, frozen=True, array_like=True, tag=26):
@@ -194,6 +190,8 @@ class ReplaceMetadata(msgspec.Struct, frozen=True, array_like=True, tag=26):
     """Replace only if this is the current ``UserMetadata.version``."""
     quota: AppendQuota | None = None
     """Same meaning as ``Append.quota``."""
+    max_stream_id: int | None = None
+    """Same meaning as ``Append.max_stream_id``."""
 
 
 class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -372,7 +370,7 @@ class FinishRecovery(msgspec.Struct, frozen=True, array_like=True, tag=50):
     path: ClassVar[str] = ""
 
 
-WriteCommand = Create | Append | RenewLease | Delete | ConditionalDelete | ReplaceMetadata
+WriteCommand = Create | Append | RenewLease | Delete | ReplaceMetadata
 """The commands that ``StreamService.submit`` and links accept.
 
 Each addresses the stream at its ``path``. The leader first expires that stream if it is due, and the state machine
@@ -432,6 +430,8 @@ class CommandProperties(msgspec.Struct, Generic[C], frozen=True, kw_only=True):
     """Whether the command is admitted despite overload. It skips policies and quotas, and may overtake other writes."""
     is_expensive_to_apply: Callable[[C], bool] = _never
     """Whether applying the command may visit every ancestor of a fork, or store a large intent's body."""
+    is_destructive: Callable[[C], bool] = _never
+    """Whether a write command ends or overwrites something, so that it needs a ``max_stream_id``."""
     policy_inputs: Callable[[C], Sequence[Create | Append]] = lambda _: ()
     """The data that the command may add to the stream, as writes for the validators of the prefix policy."""
     needs_quota: bool = False
@@ -478,6 +478,7 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         payload_bytes=lambda c: len(c.body),
         other_bytes=lambda c: 4 * len(c.producer.id) if c.producer is not None else 0,
         consumes_disk_space=lambda c: bool(c.body),
+        is_destructive=lambda c: c.close or c.release_lease,
         policy_inputs=lambda c: (c,),
         needs_quota=True,
         node_only_fields=("is_quota_exempt", "quota", "reject_unless_noop"),
@@ -487,15 +488,16 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         other_bytes=_holder_bytes,
         consumes_disk_space=lambda c: not c.is_heartbeat,
         is_urgent=lambda c: c.is_heartbeat,
+        is_destructive=lambda c: not c.is_heartbeat,
         policy_inputs=lambda c: (Append(c.path, c.content_type, c.final_message or b"", False, None, None),),
         needs_quota=True,
         node_only_fields=("quota",),
     ),
-    Delete: CommandProperties[Delete](is_expensive_to_apply=_always, removes_data=True),
-    ConditionalDelete: CommandProperties[ConditionalDelete](is_expensive_to_apply=_always, removes_data=True),
+    Delete: CommandProperties[Delete](is_expensive_to_apply=_always, is_destructive=_always, removes_data=True),
     ReplaceMetadata: CommandProperties[ReplaceMetadata](
         payload_bytes=lambda c: len(c.user_metadata),
         consumes_disk_space=_always,
+        is_destructive=_always,
         needs_quota=True,
         node_only_fields=("quota",),
     ),

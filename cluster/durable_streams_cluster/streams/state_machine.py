@@ -35,7 +35,6 @@ from durable_streams_cluster.streams.commands import (
     Command,
     Compact,
     CompleteFork,
-    ConditionalDelete,
     ConfirmPin,
     ConfirmUnpin,
     Create,
@@ -322,8 +321,7 @@ def _created(meta: StreamMeta, *, existed: bool) -> Created:
 
 def _replace_metadata(view: StreamView, command: ReplaceMetadata, stamp: Stamp) -> Applied:
     """Replace the user metadata. This neither renews the TTL nor wakes readers."""
-    ref = view.find(command.path)
-    meta = view.meta(ref) if ref is not None else None
+    ref, meta = _find_incarnation(view, command)
     if ref is None or meta is None:
         return Applied(NotFound())
     if meta.deleted:
@@ -344,9 +342,8 @@ def _replace_metadata(view: StreamView, command: ReplaceMetadata, stamp: Stamp) 
 
 
 def _renew_lease(view: StreamView, command: RenewLease, stamp: Stamp) -> Applied:
-    ref = view.find(command.path)
-    meta = view.meta(ref) if ref is not None else None
-    if ref is None or meta is None or (command.max_stream_id is not None and ref.id > command.max_stream_id):
+    ref, meta = _find_incarnation(view, command)
+    if ref is None or meta is None:
         return Applied(NotFound())
     if meta.deleted:
         return Applied(SoftDeleted())
@@ -366,9 +363,8 @@ def _expire_lease(view: StreamView, ref: StreamRef, meta: StreamMeta, command: E
 
 
 def _delete(view: StreamView, command: Delete) -> Applied:
-    ref = view.find(command.path)
-    meta = view.meta(ref) if ref is not None else None
-    if ref is None or meta is None or (isinstance(command, ConditionalDelete) and ref.id != command.stream_id):
+    ref, meta = _find_incarnation(view, command)
+    if ref is None or meta is None:
         return Applied(NotFound())
     if meta.deleted:
         return Applied(SoftDeleted())
@@ -408,6 +404,16 @@ def _reschedule_expiry(ref: StreamRef, meta: StreamMeta) -> Applied:
     due = expiry.deadline(meta)
     move = MoveExpiry(ref, meta.path, wall=meta.ttl_s is None, old_due=meta.expiry_due, new_due=due)
     return Applied(Updated(), (move, PutMeta(ref, replace(meta, expiry_due=due))))
+
+
+def _find_incarnation(
+    view: StreamView, command: Delete | RenewLease | ReplaceMetadata
+) -> tuple[StreamRef | None, StreamMeta | None]:
+    """Return the stream at a write's path, or Nones if there is none or it is newer than the write allows."""
+    ref = view.find(command.path)
+    if ref is None or (command.max_stream_id is not None and ref.id > command.max_stream_id):
+        return None, None
+    return ref, view.meta(ref)
 
 
 def _find_target(view: StreamView, path: str, stream_id: int) -> tuple[StreamRef | None, StreamMeta | None]:

@@ -2,14 +2,24 @@
 
 import asyncio
 from collections.abc import Awaitable
+from unittest.mock import patch
 
 import pytest
 
+from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.features.yjs.writer import UpdateWriter
-from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, Producer, ReplaceMetadata
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Create,
+    Delete,
+    Fork,
+    Producer,
+    ReplaceMetadata,
+    WriteCommand,
+)
 from durable_streams_cluster.streams.outcomes import Appended, NotFound
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.cluster.gateway.fake_channel import GatewayFixture
@@ -27,9 +37,15 @@ def batch(seq: int) -> Append:
 
 async def withhold_reply(gateway: GatewayFixture, write: Awaitable[object]) -> "asyncio.Future[object]":
     """Let the node apply a write, and return its future. ``lose_reply`` then breaks the connection."""
-    gateway.node.method_delays["reply to Link"] = 10
-    future = asyncio.ensure_future(write)
-    await asyncio.sleep(1)
+    submit = gateway.world.streams.submit
+
+    def delay_replies_and_submit(command: WriteCommand) -> WriteFuture:
+        gateway.node.method_delays["reply to Link"] = 10  # Not earlier, because a binding needs its reply.
+        return submit(command)
+
+    with patch.object(gateway.world.streams, "submit", delay_replies_and_submit):
+        future = asyncio.ensure_future(write)
+        await asyncio.sleep(1)
     return future
 
 

@@ -29,7 +29,6 @@ from durable_streams_cluster.routing.messages import ANY_SHARD, Call, encode
 from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_cluster.streams.commands import (
     AppendQuota,
-    ConditionalDelete,
     Fork,
     LeaseTerms,
     Producer,
@@ -213,7 +212,6 @@ INVALID_COMMANDS: list[WriteCommand] = [
     RenewLease("s", quota=AppendQuota(1, None)),
     RenewLease("s", content_type="text/" + "x" * 10 * KIB),
     ReplaceMetadata("s", '{"a":\r\n1}'),
-    ConditionalDelete("s", 1),
 ]
 
 

@@ -26,12 +26,10 @@ from durable_streams_cluster.common.limits import KIB, MIB, Limits
 from durable_streams_cluster.routing import link_requests
 from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES, TICK_S
-from durable_streams_cluster.routing.link_writes import MAX_STALL_S
-from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES, Write
+from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import (
     Append,
-    ConditionalDelete,
     Delete,
     Producer,
     RenewLease,
@@ -115,7 +113,7 @@ async def test_results_equal_those_of_the_local_service() -> None:
         assert await client.list_streams("", "", 5) == await local.list_streams("", "", 5)
         await client.submit(create("t"))
         assert client.last_stream_id("t") == local.last_stream_id("t")
-        assert await client.submit(ConditionalDelete("s", 77)) == NotFound()
+        assert await client.submit(Delete("s", max_stream_id=0)) == NotFound()
         assert await client.submit(Delete("s")) == Deleted(soft=False)
         assert await client.head("s") == await client.read("s", START) == NotFound()
 
@@ -251,19 +249,6 @@ async def test_producer_retries_as_soon_as_a_frozen_leader_is_replaced() -> None
         link.channels["a"].thaw()
         await asyncio.sleep(1)
         assert await content(link.world, "s") == b"1"
-
-
-@pytest.mark.parametrize("has_client_left", [False, True])
-async def test_stalled_member_does_not_submit_the_writes_that_arrived_meanwhile(has_client_left: bool) -> None:
-    async with running_link() as link:
-        (server_link,) = link.servers["a"].links
-        server_link._writes._last_tick_s -= 2 * MAX_STALL_S
-        if has_client_left:
-            server_link.on_messages([Write(1, append("s", b"late"))])
-        for write in [link.client.submit(append("s", body)) for body in (b"1", b"2")]:
-            assert isinstance(await write, Appended)
-        assert await content(link.world, "s") == b"12"
-        assert server_link._writes._is_draining
 
 
 async def test_short_pause_of_the_leader_fails_nothing() -> None:

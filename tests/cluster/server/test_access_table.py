@@ -435,7 +435,7 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
 # --- The calls on a gateway's links.
 
 ADMIN_METHODS = {"admin.status", "admin.transfer_leadership", "admin.hold", "admin.release_hold"}
-SUBSCRIPTION_OPERATIONS = "create get list delete link unlink claim ack verify-token signing-keys"
+SUBSCRIPTION_OPERATIONS = "create get list last-stream-id delete link unlink claim ack verify-token signing-keys"
 GATEWAY_METHODS = {
     *ADMIN_METHODS,
     "broadcast.publish",

@@ -102,7 +102,7 @@ COMMANDS = [
     c.Trim("a/b", 9, 12),
     c.Append("a", "text/plain", b"body", False, None, None, Offset(3, 12), quota=c.AppendQuota(9, 10)),
     c.Compact("a/b", 9, 12, (c.CompactedRecord(4, b"a"), c.CompactedRecord(8, b"bc")), 8, 900, 3, 11),
-    c.ConditionalDelete("a/b", 9),
+    c.Delete("a/b", 9),
     c.ReplaceMetadata("a/b", "{}", "9-0-5", c.AppendQuota(9, 10)),
     c.RenewLease("a/b", c.LeaseHolder("p", 4), 5_000, b"end", "text/plain", c.AppendQuota(9, 10), 9),
     c.ExpireLease("a/b", 9, c.LeaseHolder("p", 4), 2_000),
@@ -205,15 +205,15 @@ GOLDEN = {
     "command 2 Append": (
         "0191929202039d02a3612f62aa746578742f706c61696ec404626f6479c3c402ff3193a370c3a9cf001fffffffffffff00c0c2c0c2c0c2"
     ),
-    "command 3 Delete": "0191929202039203a3612f62",
+    "command 3 Delete": "0191929202039303a3612f62c0",
     "command 4 Touch": "0191929202039304a3612f6209",
     "command 5 Expire": "0191929202039405a3612f6209cd07d0",
     "command 6 RescheduleExpiry": "0191929202039306a3612f6209",
     "command 7 Trim": "0191929202039417a3612f62090c",
     "command 8 Append": "0191929202039d02a161aa746578742f706c61696ec404626f6479c2c0c092030cc293090a00c2c0c2",
     "command 9 Compact": "0191929202039918a3612f62090c929304c40161009308c40262630008cd0384030b",
-    "command 10 ConditionalDelete": "0191929202039319a3612f6209",
-    "command 11 ReplaceMetadata": "019192920203951aa3612f62a27b7da5392d302d3593090a00",
+    "command 10 Delete": "0191929202039303a3612f6209",
+    "command 11 ReplaceMetadata": "019192920203961aa3612f62a27b7da5392d302d3593090a00c0",
     "command 12 RenewLease": "019192920203981ba3612f6292a17004cd1388c403656e64aa746578742f706c61696e93090a0009",
     "command 13 ExpireLease": "019192920203951ca3612f620992a17004cd07d0",
     "command 14 AssignSlots": "019192920203941d0104919405090100",
@@ -317,9 +317,9 @@ def test_rejects_unknown_format(name: str, first: bytes) -> None:
 
 def test_rejects_unknown_command() -> None:
     stored = codecs.encode_proposals([Proposal(Origin(), c.Delete("a"))])
-    assert stored.count(b"\x92\x03") == 1
+    assert stored.count(b"\x93\x03") == 1
     with pytest.raises(CorruptData, match="cannot decode commands"):
-        codecs.decode_proposals(stored.replace(b"\x92\x03", b"\x92\x63"))
+        codecs.decode_proposals(stored.replace(b"\x93\x03", b"\x93\x63"))
 
 
 def test_entry_checksum_covers_index() -> None:

@@ -65,9 +65,10 @@ CREATE = Method(
 )
 GET = Method("subscriptions.get", tuple[str, OnBehalfOf], _Reply[SubscriptionInfo])
 LIST = Method("subscriptions.list", tuple[OnBehalfOf], _Reply[list[SubscriptionInfo]])
-DELETE = Method("subscriptions.delete", tuple[str, OnBehalfOf], _Reply[None])
+LAST_STREAM_ID = Method("subscriptions.last-stream-id", tuple[str], _Reply[int])
+DELETE = Method("subscriptions.delete", tuple[str, OnBehalfOf, int], _Reply[None])
 LINK = Method("subscriptions.link", tuple[str, list[str], OnBehalfOf], _Reply[None])
-UNLINK = Method("subscriptions.unlink", tuple[str, list[str], OnBehalfOf], _Reply[None])
+UNLINK = Method("subscriptions.unlink", tuple[str, list[str], OnBehalfOf, int], _Reply[None])
 CLAIM = Method("subscriptions.claim", tuple[str, str, OnBehalfOf, str], _Reply[SubscriptionLeaseGrant])
 ACK = Method("subscriptions.ack", tuple[SubscriptionLeaseRef, list[StreamAck], str, bool], _Reply[bool])
 VERIFY_TOKEN = Method("subscriptions.verify-token", tuple[str, str], _Reply[None])
@@ -88,17 +89,21 @@ class _Forwarder(ABC):
         """Forward the read."""
         return await self._read(name, GET, (name, principal))
 
-    async def delete(self, name: str, principal: OnBehalfOf) -> None:
+    async def read_last_stream_id(self, name: str) -> int:
+        """Forward the read."""
+        return await self._read(name, LAST_STREAM_ID, (name,))
+
+    async def delete(self, name: str, principal: OnBehalfOf, max_stream_id: int) -> None:
         """Forward the deletion."""
-        await self._write(name, DELETE, (name, principal))
+        await self._write(name, DELETE, (name, principal, max_stream_id))
 
     async def link(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
         """Forward the new links."""
         await self._write(name, LINK, (name, list(paths), principal))
 
-    async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
+    async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf, max_stream_id: int) -> None:
         """Forward the removal of links."""
-        await self._write(name, UNLINK, (name, list(paths), principal))
+        await self._write(name, UNLINK, (name, list(paths), principal, max_stream_id))
 
     async def claim(
         self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str
@@ -217,6 +222,7 @@ def _operations(api: SubscriptionApi) -> dict[Method[Any, Any], _Operation]:
         CREATE: api.create,
         GET: api.get,
         LIST: api.list_all,
+        LAST_STREAM_ID: api.read_last_stream_id,
         DELETE: api.delete,
         LINK: api.link,
         UNLINK: api.unlink,

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
-from functools import partial
 from typing import Literal
 
 from durable_streams_client.types import (
@@ -159,11 +158,15 @@ class LocalSubscriptions:
             summaries.append(await self._summarize(caller, subscription, definition, lookups))
         return summaries
 
-    async def delete(self, name: str, principal: OnBehalfOf) -> None:
+    async def read_last_stream_id(self, name: str) -> int:
+        """Return the highest stream ID of this shard."""
+        return await self._service.read_last_stream_id(name)
+
+    async def delete(self, name: str, principal: OnBehalfOf, max_stream_id: int) -> None:
         """Delete a subscription, or the log of one whose creation never completed."""
         caller = self._admit(principal, name)
         subscription = await self._service.find(name)
-        if subscription is not None:
+        if subscription is not None and subscription.ref.id <= max_stream_id:
             await self._authorizer.check_may_modify(caller, subscription)
             await self._service.delete(subscription)
 
@@ -195,13 +198,19 @@ class LocalSubscriptions:
             await self._replace_credential(caller, subscription)
         await self._service.link(name, paths, subscription.owner, authorize_with_own_credential)
 
-    async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
+    async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf, max_stream_id: int) -> None:
         """Remove explicit links."""
         caller = self._admit(principal, name)
         await self._pacer.acquire(caller.name, len(paths))
         paths = validation.normalize_paths(paths, self._max_path_bytes)
-        await self._authorizer.check_may_modify(caller, await self._service.get(name))
-        await self._service.unlink(name, paths, partial(self._authorizer.check_may_modify, caller))
+
+        async def authorize(subscription: IndexedSubscription) -> None:
+            if subscription.ref.id > max_stream_id:
+                raise SubscriptionError("SUBSCRIPTION_NOT_FOUND", f"subscription {name!r} is newer than this request")
+            await self._authorizer.check_may_modify(caller, subscription)
+
+        await authorize(await self._service.get(name))
+        await self._service.unlink(name, paths, authorize)
 
     async def claim(
         self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str

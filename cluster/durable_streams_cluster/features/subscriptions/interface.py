@@ -51,16 +51,23 @@ class SubscriptionApi(Protocol):
         """Return the subscriptions that the principal may use, sorted by name."""
         ...
 
-    async def delete(self, name: str, principal: OnBehalfOf) -> None:
-        """Delete a subscription if it exists."""
+    async def read_last_stream_id(self, name: str) -> int:
+        """Return the ``max_stream_id`` that excludes every later subscription with this name.
+
+        The first server that receives a destructive request passes it on with the request (see ``api.incarnation``).
+        """
+        ...
+
+    async def delete(self, name: str, principal: OnBehalfOf, max_stream_id: int) -> None:
+        """Delete a subscription if it exists, unless the ID of its log exceeds ``max_stream_id``."""
         ...
 
     async def link(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
         """Link streams explicitly."""
         ...
 
-    async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf) -> None:
-        """Remove explicit links."""
+    async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf, max_stream_id: int) -> None:
+        """Remove explicit links. A subscription counts as missing if the ID of its log exceeds ``max_stream_id``."""
         ...
 
     async def claim(

@@ -89,11 +89,11 @@ class JsonHandler:
             case "read":
                 return 200, schemas.encode_subscription(await api.get(name, principal))
             case "delete":
-                await api.delete(name, principal)
+                await api.delete(name, principal, await api.read_last_stream_id(name))
             case "link":
                 await api.link(name, schemas.decode_paths(request.body), principal)
             case "unlink":
-                await api.unlink(name, [request.route.stream], principal)
+                await api.unlink(name, [request.route.stream], principal, await api.read_last_stream_id(name))
             case "claim":
                 worker = schemas.decode_worker(request.body)
                 return 200, schemas.encode_grant(await api.claim(name, worker, principal, key))

@@ -44,7 +44,7 @@ from durable_streams_cluster.features.subscriptions.quota import SubscriptionQuo
 from durable_streams_cluster.features.subscriptions.watch_client import WatchClient
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams import offsets
-from durable_streams_cluster.streams.commands import Append, ConditionalDelete, Create
+from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
 from durable_streams_cluster.streams.read import OffsetStatus
@@ -204,7 +204,7 @@ class SubscriptionService:
 
         Later requests of its workers fail with ``SUBSCRIPTION_NOT_FOUND``.
         """
-        await self._streams.submit(ConditionalDelete(subscription.log_path, subscription.ref.id))
+        await self._streams.submit(Delete(subscription.log_path, max_stream_id=subscription.ref.id))
 
     async def link(self, name: str, paths: Sequence[str], owner: str | None, authorize: Authorize) -> None:
         """Link streams explicitly (PROTOCOL 6.4). A new link starts at the tail; an existing one keeps its cursor."""
@@ -505,6 +505,10 @@ class SubscriptionService:
         """Wait until the index knows every subscription whose creation was acknowledged before this call."""
         await self._group.read_barrier()
         await self.index.catch_up("")
+
+    async def read_last_stream_id(self, name: str) -> int:
+        """Return the highest stream ID of this shard. The log of a subscription that is created later exceeds it."""
+        return await self._streams.read_last_stream_id(LOG_PREFIX + name)
 
     async def find(self, name: str) -> IndexedSubscription | None:
         """Return a subscription after a linearizable read, or None if it has no log. Its creation may be incomplete."""

@@ -73,7 +73,8 @@ class SubscriptionsServicer:
         return pb.ListSubscriptionsResponse(subscriptions=map(_encode_info, subscriptions))
 
     async def _delete(self, caller: Principal, request: pb.DeleteSubscriptionRequest) -> pb.DeleteSubscriptionResponse:
-        await self._api.delete(request.subscription_id, delegate(caller))
+        max_stream_id = await self._api.read_last_stream_id(request.subscription_id)
+        await self._api.delete(request.subscription_id, delegate(caller), max_stream_id)
         return pb.DeleteSubscriptionResponse()
 
     async def _link(self, caller: Principal, request: pb.LinkStreamsRequest) -> pb.LinkStreamsResponse:
@@ -81,7 +82,8 @@ class SubscriptionsServicer:
         return pb.LinkStreamsResponse()
 
     async def _unlink(self, caller: Principal, request: pb.UnlinkStreamsRequest) -> pb.UnlinkStreamsResponse:
-        await self._api.unlink(request.subscription_id, request.paths, delegate(caller))
+        max_stream_id = await self._api.read_last_stream_id(request.subscription_id)
+        await self._api.unlink(request.subscription_id, request.paths, delegate(caller), max_stream_id)
         return pb.UnlinkStreamsResponse()
 
     async def _claim(self, caller: Principal, request: pb.ClaimRequest) -> pb.ClaimResponse:

@@ -17,6 +17,7 @@ from durable_streams_cluster.auth.policy import Policy, parse
 from durable_streams_cluster.egress.errors import UpstreamUnreachable
 from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
+from durable_streams_cluster.features.subscriptions.handlers import LocalSubscriptions
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
 from durable_streams_cluster.streams.commands import Append, Delete
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -268,15 +269,15 @@ async def test_subscriptions_count_against_the_stream_quota() -> None:
 
 
 @pytest.mark.parametrize(
-    ("write", "method", "path", "body"),
+    ("write", "method", "path", "body", "expected_status"),
     [
-        (Delete, "DELETE", "sub", None),
-        (Append, "POST", "sub/streams", {"streams": ["a/2"]}),
-        (Append, "DELETE", "sub/streams/a/1", None),
+        (Delete, "DELETE", "sub", None, 204),
+        (Append, "POST", "sub/streams", {"streams": ["a/2"]}, 403),
+        (Append, "DELETE", "sub/streams/a/1", None, 404),
     ],
 )
 async def test_change_in_flight_spares_subscription_recreated_by_other_tenant(
-    write: type, method: str, path: str, body: object
+    write: type, method: str, path: str, body: object, expected_status: int
 ) -> None:
     async with secure_node() as node:
         spec = pull_spec(streams=["a/1"])
@@ -290,7 +291,30 @@ async def test_change_in_flight_spares_subscription_recreated_by_other_tenant(
             return await submit(command)
 
         node.world.streams.submit = divert(node.world.streams, write, submit_after_recreation)
-        assert (await node.send("eve", method, path, body))[0] == (204 if write is Delete else 403)
+        assert (await node.send("eve", method, path, body))[0] == expected_status
+        status, subscription = await node.send("ada", "GET")
+        assert status == 200
+        assert [stream["path"] for stream in subscription["streams"]] == ["a/1"]
+
+
+@pytest.mark.parametrize(
+    ("operation", "path", "expected_status"), [("delete", "sub", 204), ("unlink", "sub/streams/a/1", 404)]
+)
+async def test_late_request_spares_subscription_recreated_by_its_owner(
+    operation: str, path: str, expected_status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with secure_node() as node:
+        spec, execute = pull_spec(streams=["a/1"]), getattr(LocalSubscriptions, operation)
+        assert (await node.send("ada", "PUT", body=spec))[0] == 201
+
+        async def execute_after_recreation(*arguments: object) -> None:
+            monkeypatch.setattr(LocalSubscriptions, operation, execute)
+            assert (await node.send("ada", "DELETE"))[0] == 204
+            assert (await node.send("ada", "PUT", body=spec))[0] == 201
+            await execute(*arguments)
+
+        monkeypatch.setattr(LocalSubscriptions, operation, execute_after_recreation)
+        assert (await node.send("ada", "DELETE", path))[0] == expected_status
         status, subscription = await node.send("ada", "GET")
         assert status == 200
         assert [stream["path"] for stream in subscription["streams"]] == ["a/1"]
