@@ -136,6 +136,9 @@ nightly-sharding: node $(VENV)/.nightly ## Several shards on real processes: the
 	@$(REQUIRE) chromium=chromium
 	$(NIGHTLY)
 
+nightly-interop: node ## Every read method of the official clients, compared with the reference server
+	$(NIGHTLY)
+
 nightly-browser: node ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)
 	$(NIGHTLY)

@@ -136,7 +136,7 @@ async def warm_caches(port: int) -> None:
         for path in (s.PAGES, s.SMALL, s.LARGE):
             offset, done = s.START, False
             while not done:
-                response = await connection.request("GET", f"/v1/stream/{path}?offset={offset}")
+                response = await connection.request("GET", f"/v1/stream/{path}?offset={offset}&paged=true")
                 assert response.status == 200, response.status
                 offset, done = response.offset, response.up_to_date
 

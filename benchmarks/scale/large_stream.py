@@ -45,7 +45,7 @@ async def measure_random_reads(port: int, offsets: list[str]) -> Measurement:
     connection, latencies_ms, total_bytes = Connection(LOOPBACK, port), list[float](), 0
     for offset in random.Random(1).choices(offsets[:-1], k=READS):
         started = time.perf_counter()
-        response = await connection.request("GET", f"{TARGET}?offset={offset}")
+        response = await connection.request("GET", f"{TARGET}?offset={offset}&paged=true")
         latencies_ms.append((time.perf_counter() - started) * 1000)
         if response.status != 200 or len(response.body) < APPEND_BYTES:
             raise LoadError(

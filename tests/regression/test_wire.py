@@ -131,18 +131,14 @@ def escape_newlines(text: str) -> str:
 # --- Response size, logs and routing
 
 
-async def test_response_size_is_bounded() -> None:
-    """A server with a sharded log sent all remaining data in one response, so four readers used 3 GiB of memory."""
+async def test_response_is_sent_in_bounded_parts() -> None:
+    """A server with a sharded log sent all remaining data in one buffer, so four readers used 3 GiB of memory."""
     limits = Limits()
     world = await start_node(limits=limits)
     await put(world, "s", "")
     for number in range(100):
         await post(world, "s", f"{number:08d}" * 8000)
-    position, bodies = "-1", list[bytes]()
-    while position != response_offset(await head(world, "s")):
-        response = await get(world, "s", f"offset={position}")
-        bodies.append(response.body)
-        position = response_offset(response)
+    bodies = (await get(world, "s", "offset=-1")).response_chunks
     assert max(map(len, bodies)) <= limits.max_read_bytes
     assert b"".join(bodies) == b"".join(b"%08d" % number * 8000 for number in range(100))
 

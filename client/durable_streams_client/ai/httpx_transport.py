@@ -255,10 +255,10 @@ class DurableTransport(_Transport):
     async def _stream_body(self, http: Any, url: str) -> AsyncIterator[bytes]:
         """Yield a recorded response body from its start, resuming after failed reads."""
         offset, failures = "-1", 0
-        live_params: dict[str, str] = {}
+        mode = {"paged": "true"}
         while True:
             try:
-                response = await self._client.get(http.URL(url).copy_merge_params({"offset": offset, **live_params}))
+                response = await self._client.get(http.URL(url).copy_merge_params({"offset": offset, **mode}))
                 if response.status_code not in (200, 204):
                     response.raise_for_status()
             except http.HTTPError as error:
@@ -278,4 +278,4 @@ class DurableTransport(_Transport):
                     raise http.RemoteProtocolError(f"upstream response is incomplete: {outcome}")
                 return
             if "stream-up-to-date" in response.headers:
-                live_params = {"live": "long-poll"}
+                mode = {"live": "long-poll"}

@@ -14,7 +14,7 @@ from durable_streams_client.transport.tls import Tls
 
 Authorizer = Callable[[Request, str], bool | Awaitable[bool]]
 
-FORWARDED_PARAMS = ("offset", "live", "cursor", "tail", "before", "since", "limit")
+FORWARDED_PARAMS = ("offset", "live", "cursor", "tail", "before", "since", "limit", "paged")
 FORWARDED_HEADERS = ("accept", "cache-control", "if-none-match", "last-event-id")
 """The cluster recognizes an ``EventSource`` by Accept and Cache-Control, or by Last-Event-ID."""
 DROPPED_HEADERS = frozenset(
@@ -35,8 +35,8 @@ class ReadProxy:
         async def allow(request: Request, path: str) -> bool:
             return path.startswith(f"chats/{request.session['chat']}/")
 
-    ``GET /streams/PATH`` returns the cluster's response to ``GET /v1/stream/PATH``. SSE events are forwarded as they
-    arrive.
+    ``GET /streams/PATH`` returns the cluster's response to ``GET /v1/stream/PATH``. SSE events and long catch-up
+    responses are forwarded as they arrive.
     """
 
     def __init__(
@@ -111,7 +111,8 @@ class ReadProxy:
         response_headers |= {"cache-control": "no-store", "x-accel-buffering": "no"}
         if response.is_closed:
             return Response(response.content, response.status_code, response_headers)
-        return StreamingResponse(_forward_events(response), response.status_code, response_headers)
+        forward = _forward_events if params.get("live") == "sse" else _forward_body
+        return StreamingResponse(forward(response), response.status_code, response_headers)
 
     async def _send_with_failover(
         self, client: httpx.AsyncClient, method: str, path: str, params: Mapping[str, str], headers: Mapping[str, str]
@@ -119,7 +120,7 @@ class ReadProxy:
         """Try each node in order, starting with the one that responded last.
 
         Returns:
-            The response. Its body has been read, unless it is an SSE stream of unknown length.
+            The response. Its body has been read, unless its length is unknown.
 
         Raises:
             httpx.TransportError: No node responded.
@@ -143,7 +144,7 @@ class ReadProxy:
     ) -> httpx.Response:
         request = client.build_request(method, f"{url}{path}", params=params, headers=headers)
         response = await client.send(request, stream=True)
-        if response.headers.get("content-type") != "text/event-stream" or "content-length" in response.headers:
+        if "content-length" in response.headers or response.status_code != 200 or method == "HEAD":
             await response.aread()
         return response
 
@@ -153,6 +154,15 @@ def _is_event_source(request: Request) -> bool:
     headers = request.headers
     is_browser = headers.get("accept") == "text/event-stream" and headers.get("cache-control") == "no-cache"
     return request.query_params.get("live") == "sse" and (is_browser or "last-event-id" in headers)
+
+
+async def _forward_body(response: httpx.Response) -> AsyncIterator[bytes]:
+    """Forward a body. If the node fails, raise, so that the server breaks the connection instead of ending the body."""
+    try:
+        async for chunk in response.aiter_bytes():
+            yield chunk
+    finally:
+        await response.aclose()
 
 
 async def _forward_events(response: httpx.Response) -> AsyncIterator[bytes]:

@@ -45,7 +45,16 @@ class Since(msgspec.Struct, frozen=True):
     unix_ms: int
 
 
-ReadStart = Offset | OffsetSentinel | Tail | Since
+class BytePosition(msgspec.Struct, frozen=True):
+    """A start position at any byte, or at the nearest end of the retained data. Clients cannot request it.
+
+    The page may start inside an append. It still ends with one, so the read finds the next offset after a byte.
+    """
+
+    position: int
+
+
+ReadStart = Offset | OffsetSentinel | Tail | Since | BytePosition
 """The position at which a read starts. ``Page.start`` is the offset to which the node resolved it."""
 
 

@@ -195,7 +195,9 @@ class Limits:
     max_pending_proposals: int = 20_000
     # Reads.
     max_read_bytes: int = MIB
-    """A response holds the whole appends that fit into this size. A larger append is returned alone."""
+    """A page holds the whole appends that fit into this size. A larger append is returned alone."""
+    max_catch_up_bytes: int = 64 * MIB
+    """The response to a catch-up read over HTTP ends with the append that brings it to this size."""
     long_poll_timeout_s: float = 30.0
     sse_lifetime_s: float = 60.0
     sse_keepalive_s: float = 15.0

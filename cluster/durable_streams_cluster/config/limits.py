@@ -27,6 +27,13 @@ class LimitSettings:
     max_append_bytes: int = LIMITS.flag(
         "max-append-bytes", SIZE, "16MiB", "maximum append size; at most 64MiB and at most 1/12 of --memory-budget"
     )
+    max_catch_up_bytes: int = LIMITS.flag(
+        "max-catch-up-bytes",
+        SIZE,
+        "64MiB",
+        "how much data one catch-up read over HTTP returns; at least 1MiB. The response is streamed, so a higher "
+        "value needs no more memory",
+    )
     memory_budget: int = LIMITS.flag(
         "memory-budget",
         SIZE,
@@ -59,6 +66,8 @@ class LimitSettings:
         if append > MAX_APPEND_BYTES:
             bound = f"{MAX_APPEND_BYTES // MIB}MiB ({MAX_APPEND_BYTES} bytes)"
             values.reject("max-append-bytes", f"{append} bytes exceeds the maximum of {bound}")
+        if self.max_catch_up_bytes < MIB:
+            values.reject("max-catch-up-bytes", f"{self.max_catch_up_bytes} bytes is below the minimum of 1MiB")
         if budget < MIN_MEMORY_BUDGET:
             values.reject("memory-budget", f"{budget} bytes is below the minimum of {MIN_MEMORY_BUDGET // MIB}MiB")
         if append > (inflight := MemoryShares.from_budget(budget).inflight_bytes):

@@ -3,6 +3,7 @@
 Modules:
     app: Routing and request handling. Start here.
     fast_path: Small appends and catch-up reads without an ASGI task.
+    catch_up: Catch-up reads, which are streamed to the tail page by page.
     live, push: Long-poll and SSE reads, and direct delivery to the readers at a stream's tail.
     event_source: Event IDs and automatic reconnection for a browser's ``EventSource`` (pure).
     cors: The response headers for a list of allowed origins (pure).

@@ -33,6 +33,7 @@ from durable_streams_cluster.http_api import caching, event_source, pages, paths
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
 from durable_streams_cluster.http_api.bodies import BodyBudget, BodyDecompressor
+from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.extensions import (
     HttpApi,
@@ -126,16 +127,17 @@ class HttpApp:
         self.budget = budget
         auth = self.auth = HttpAuthenticator(authenticator, clock)
         self._decompressor = BodyDecompressor(limits.max_append_bytes, auth)
+        self._catch_up = CatchUpReads(
+            streams, budget, self.compressor, limits, clock, metrics, cache_all_pages=cache_all_pages
+        )
         self._fast_path = FastPath(
             streams=streams,
             budget=budget,
             limits=limits,
-            clock=clock,
             metrics=metrics,
             paths=self._path_cache,
             auth=auth,
-            compressor=self.compressor,
-            cache_all_pages=cache_all_pages,
+            catch_up=self._catch_up,
         )
         self.begin = self._fast_path.begin
         """The fast-path entry point; see ``FastPath.begin``."""
@@ -229,10 +231,15 @@ class HttpApp:
         authorize = partial(route.authorize, request, target)
         authorize(principal)
         try:
-            return await self.auth.cancel_on_revocation(principal, authorize, route.handle(request, target, principal))
+            handling = route.handle(request, target, principal)
+            response = await self.auth.cancel_on_revocation(principal, authorize, handling)
+            if response is None or response.send_body is None:
+                return response
+            await self.auth.cancel_on_revocation(principal, authorize, send_streamed(response, request.send))
         except AccessRevoked:
             # The response may have started, and an error status would claim that a write in flight was not applied.
             raise ResponseAborted from None
+        return None
 
     async def _serve_openapi(self, scope: Scope, mount: bytes) -> Response:
         """Return the description of the API. It reveals no data, so it needs no credentials."""
@@ -461,7 +468,7 @@ class HttpApp:
                 raise BadRequest("view", f"is unknown; available views: {', '.join(self._views) or 'none'}")
             response = await self._views[request.view](path, request)
             return await self.compressor.negotiate(response, request.accept_encoding)
-        return await self._fast_path.read(path, request)
+        return await self._catch_up.response(path, request)
 
 
 def _extend_timeout(timeout: asyncio.Timeout, received_bytes: int, max_left_s: float) -> None:

@@ -1,6 +1,7 @@
 """Content codings (RFC 9110 8.4): negotiation by Accept-Encoding, and the gzip and zstd formats. No I/O."""
 
 import re
+import struct
 import sys
 import zlib
 from functools import lru_cache
@@ -32,6 +33,8 @@ _ZSTD_LEVEL = 3
 """Its window of 2 MiB is within the 8 MB that HTTP clients must support (RFC 9659)."""
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
 _GZIP_MAGIC = b"\x1f\x8b"
+_GZIP_HEADER = _GZIP_MAGIC + b"\x08\0\0\0\0\0\0\xff"
+"""Deflate, without flags, a time or an operating system (RFC 1952 2.3)."""
 _INPUT_SLICE_BYTES = 16 * KIB
 """zlib copies the input that follows a member, so it receives the input in slices."""
 _WEIGHTED_CODING = re.compile(rb"([a-z*-]+)(?:[ \t]*;[ \t]*q=(0(?:\.[0-9]{0,3})?|1(?:\.0{0,3})?))?")
@@ -42,10 +45,44 @@ class Selection(NamedTuple):
 
     Attributes:
         is_required: Whether the client refuses an uncompressed body.
+        is_part: Whether the body is one part of a ``GzipStream``.
     """
 
     coding: Coding
     is_required: bool
+    is_part: bool = False
+
+
+GZIP_PART = Selection("gzip", is_required=True, is_part=True)
+
+
+class GzipStream(NamedTuple):
+    """The state of one gzip member that is sent in parts, each compressed separately with ``GZIP_PART``.
+
+    Readers can thus share a compressed part, and a stalled client holds no compressor. zstd would need a frame for each
+    part, and some clients silently ignore all frames or gzip members after the first.
+    """
+
+    header: bytes = _GZIP_HEADER
+    """Empty once it has been sent."""
+    checksum: int = 0
+    size: int = 0
+
+    def extend(self, prefix: bytes, part: bytes) -> tuple["GzipStream", bytes]:
+        """Return the state after a short prefix and a part, and the bytes to send before the compressed part."""
+        checksum = zlib.crc32(part, zlib.crc32(prefix, self.checksum))
+        state = GzipStream(b"", checksum, self.size + len(prefix) + len(part))
+        return state, self.header + _stored_block(prefix, is_final=False)
+
+    def finish(self, suffix: bytes) -> bytes:
+        """Return the end of the member: a short suffix, and the trailer."""
+        trailer = struct.pack("<II", zlib.crc32(suffix, self.checksum), (self.size + len(suffix)) % 2**32)
+        return _stored_block(suffix, is_final=True) + trailer
+
+
+def _stored_block(data: bytes, *, is_final: bool) -> bytes:
+    """Return an uncompressed deflate block (RFC 1951 3.2.4)."""
+    return struct.pack("<BHH", is_final, len(data), len(data) ^ 0xFFFF) + data
 
 
 def negotiate(accept_encoding: bytes | None, size: int) -> Selection | None:
@@ -60,19 +97,33 @@ def negotiate(accept_encoding: bytes | None, size: int) -> Selection | None:
     return selection if selection is not None and (size >= MIN_COMPRESS_BYTES or selection.is_required) else None
 
 
+def negotiate_streamed(accept_encoding: bytes | None) -> bool:
+    """Return whether to send a streamed body as a ``GzipStream``.
+
+    Raises:
+        BadRequest: The client refuses both gzip and ``identity``.
+    """
+    if not accept_encoding or len(accept_encoding) > MAX_ACCEPT_ENCODING_BYTES:
+        return False
+    return _select(accept_encoding, offers_zstd=False) is not None
+
+
 @lru_cache(maxsize=64)
-def _select(accept_encoding: bytes) -> Selection | None:
+def _select(accept_encoding: bytes, *, offers_zstd: bool = True) -> Selection | None:
     """Select the coding with the highest weight. Malformed list elements are ignored."""
     weights: dict[str, float] = {}
     for element in accept_encoding.lower().split(b","):
         if match := _WEIGHTED_CODING.fullmatch(element.strip()):
             weights["gzip" if match[1] == b"x-gzip" else match[1].decode()] = float(match[2] or 1)
+    if not offers_zstd:
+        weights["zstd"] = 0
     wildcard = weights.get("*")
     gzip_weight, zstd_weight = (weights.get(coding, wildcard or 0) for coding in CODINGS)
     identity_weight = weights.get("identity", wildcard)
     weight = max(gzip_weight, zstd_weight)
     if weight == 0 and identity_weight == 0:
-        raise BadRequest("Accept-Encoding", "must allow gzip, zstd or identity", NOT_ACCEPTABLE)
+        allowed = "gzip, zstd or identity" if offers_zstd else "gzip or identity, unless the read has paged=true"
+        raise BadRequest("Accept-Encoding", f"must allow {allowed}", NOT_ACCEPTABLE)
     if weight == 0 or weight < (identity_weight or 0):
         return None
     # zstd is faster, but it wins a tie only if it is named: a client that sends "*" may predate it.
@@ -85,6 +136,10 @@ def compress(body: bytes, selection: Selection) -> bytes | None:
     max_bytes = sys.maxsize if selection.is_required else len(body) * MAX_COMPRESSED_FRACTION
     # zstd also serves as a probe for gzip, which is many times slower on incompressible data.
     compressed = zstd.compress(body, _ZSTD_LEVEL)
+    if selection.is_part:
+        level = _GZIP_LEVEL if len(compressed) <= len(body) * MAX_COMPRESSED_FRACTION else 0
+        deflater = zlib.compressobj(level, wbits=-zlib.MAX_WBITS)
+        return deflater.compress(body) + deflater.flush(zlib.Z_SYNC_FLUSH)
     if selection.coding == "gzip" and len(compressed) <= max_bytes:
         compressed = zlib.compress(body, _GZIP_LEVEL, _GZIP_WBITS)
     return compressed if len(compressed) <= max_bytes else None

@@ -4,11 +4,11 @@ ASGI runs each request in a task, through five coroutines. For a small append th
 HTTP, although the request waits only for its outcome. ``http_server`` therefore offers every completely received
 request to the application's ``begin`` method first, and falls back to ASGI if that declines.
 
-The ASGI path calls :meth:`FastPath.complete_append` and :meth:`FastPath.read` too, so both paths respond identically.
+The ASGI path calls :meth:`FastPath.complete_append` and ``CatchUpReads`` too, so both paths respond identically.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
@@ -17,17 +17,17 @@ from durable_streams_cluster.api.future import WriteResult, unwrap_result
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
+from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.auth.scopes import Operation
-from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.asgi import Receive, Scope, Send
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.path_cache import PathCache
-from durable_streams_cluster.http_api import caching, codings, pages, requests, responses
 from durable_streams_cluster.http_api import headers as h
+from durable_streams_cluster.http_api import requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
-from durable_streams_cluster.http_api.compressor import ResponseCompressor
-from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
-from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
+from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
+from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
@@ -62,6 +62,10 @@ class FastRequest(Protocol):
         """Send a response without content: the ``COMMON`` headers, then ``header_lines``, which are not checked."""
         ...
 
+    async def run_asgi(self, app: Callable[[Scope, Receive, Send], Awaitable[None]]) -> None:
+        """Let an ASGI application stream a 200 response. Close the connection if it does not complete it."""
+        ...
+
     def fail(self, error: Exception) -> None:
         """Log the error and respond with 500 and the request ID of the log record."""
         ...
@@ -76,26 +80,21 @@ class FastPath:
         streams: StreamService,
         budget: ResponseBudget,
         limits: Limits,
-        clock: Clock,
         metrics: Metrics,
         paths: PathCache[bytes, str],
         auth: HttpAuthenticator,
-        compressor: ResponseCompressor,
-        cache_all_pages: bool,
+        catch_up: CatchUpReads,
     ) -> None:
         self._streams = streams
         self._budget = budget
         self._limits = limits
-        self._clock = clock
         self._metrics = metrics
         self._append_sampler = LatencySampler(metrics.http_request_seconds["stream.append"], metrics.monotonic_ns)
         self._read_seconds = metrics.http_request_seconds["stream.read"]
         self._paths = paths
         self._auth = auth
-        self._compressor = compressor
-        self._cache_all_pages = cache_all_pages
+        self._catch_up = catch_up
         self._max_body_bytes = min(INLINE_DECODE_BYTES, limits.max_append_bytes)
-        self._renderer = PageRenderer()
         self._read_tasks: set[asyncio.Task[None]] = set()
         """Strong references to the reads that could not be answered immediately."""
 
@@ -192,7 +191,7 @@ class FastPath:
             result = None
             if read.limit is None and isinstance(read.at, (Offset, OffsetSentinel)):
                 result = self._streams.read_nowait(path, read.at, self._budget.page_bytes())
-            response = None if result is None else self._response_nowait(result, read)
+            response = None if result is None else self._catch_up.response_nowait(result, read)
         except Exception as error:
             self._fail_read(request, error)
             return True
@@ -209,11 +208,25 @@ class FastPath:
         self, request: FastRequest, path: str, read: ReadRequest, result: Page | ReadRejected | None, started_ns: int
     ) -> None:
         try:
-            response = await (self._render(result, read) if isinstance(result, Page) else self.read(path, read))
-            self._respond(request, "GET", response)
+            response = await self._catch_up.response(path, read, result)
+            del result  # A stalled client must hold no page.
+            if response.send_body is None:
+                self._respond(request, "GET", response)
         except Exception as error:
             self._fail_read(request, error)
-        self._record_read_latency(started_ns)
+            return
+        finally:
+            self._record_read_latency(started_ns)
+        if response.send_body is not None:
+            self._metrics.count_request("GET", response.status)
+            await request.run_asgi(lambda _scope, _receive, send: self._stream(response, path, read.principal, send))
+
+    async def _stream(self, response: Response, path: str, principal: Principal, send: Send) -> None:
+        sending = send_streamed(response, send)
+        try:
+            await self._auth.cancel_on_revocation(principal, lambda new: new.check("read", path), sending)
+        except AccessRevoked:
+            raise ResponseAborted from None
 
     def _record_read_latency(self, started_ns: int) -> None:
         self._read_seconds.observe((self._metrics.monotonic_ns() - started_ns) / 1e9)
@@ -225,44 +238,6 @@ class FastPath:
         else:
             request.fail(error)
 
-    async def read(self, path: str, read: ReadRequest) -> Response:
-        """Return the response to a catch-up read. Raises ClusterError or BadRequest."""
-        result = await self._streams.read(path, read.at, self._budget.page_bytes(), limit=read.limit)
-        if not isinstance(result, Page):
-            return responses.from_read_rejection(result, read.at)
-        return await self._render(result, read)
-
-    def _response_nowait(self, result: Page | ReadRejected, read: ReadRequest) -> Response | None:
-        """Return the response, or None if the page needs :meth:`_render`."""
-        if not isinstance(result, Page):
-            return responses.from_read_rejection(result)
-        if _is_large(result) or codings.negotiate(read.accept_encoding, result.size) is not None:
-            return None
-        return self._page_response(self._budget.admit(result), read)
-
-    async def _render(self, page: Page, read: ReadRequest) -> Response:
-        """Return the response for a page, with the expensive steps outside the event loop or in slices."""
-        selection = codings.negotiate(read.accept_encoding, page.size)
-        if _is_large(page):
-            await self._renderer.render(page, inject_offsets)
-        if selection is None:
-            return self._page_response(self._budget.admit(page), read)
-        response = self._page_response(page, read, selection.coding)
-        return response if response.status == 304 else await self._compressor.compress(response, selection, page)
-
-    def _page_response(self, page: Page, read: ReadRequest, coding: str | None = None) -> Response:
-        wall_ms = self._clock.wall_ms()
-        response = pages.response(page, read, wall_ms, cache_all_pages=self._cache_all_pages, coding=coding)
-        caching.add_vary(response.headers, b"accept-encoding")
-        if response.status == 200:
-            self._metrics.read_bytes += page.size
-        return response
-
     def _respond(self, request: FastRequest, method: str, response: Response) -> None:
         self._metrics.count_request(method, response.status)
         request.respond(response.status, responses.frame_headers(response), response.body)
-
-
-def _is_large(page: Page) -> bool:
-    """Return whether rendering the page could block the event loop for too long."""
-    return needs_offsets(page) and page.size > INLINE_RENDER_BYTES

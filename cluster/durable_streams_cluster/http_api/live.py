@@ -151,8 +151,9 @@ class LiveReads:
                 self._budget.admit(page)  # Check again: many readers may have waited for this page.
             cursor = self.cursor(request.cursor)
             wall_ms = self._clock.wall_ms()
-            response = pages.response(page, request, wall_ms, cursor, cache_all_pages=self._cache_all_pages)
+            response = pages.response_head(page, request, wall_ms, cursor, cache_all_pages=self._cache_all_pages)
             if response.status == 200:
+                response.body = pages.content(page)
                 self._metrics.read_bytes += page.size
             return response
         headers = [

@@ -1,7 +1,6 @@
 """Responses for pages and stream listings (PROTOCOL 5.6, 9.1.5).
 
-:func:`response` and :func:`listing` are pure. :class:`PageRenderer` encodes a large page incrementally
-before :func:`response` is called.
+The functions are pure. :class:`PageRenderer` encodes a large page incrementally before :func:`content` is called.
 """
 
 import asyncio
@@ -53,7 +52,7 @@ class PageRenderer:
             del self._in_flight[id(page), encode]
 
 
-def response(
+def response_head(
     page: Page,
     request: ReadRequest,
     wall_ms: int,
@@ -62,9 +61,9 @@ def response(
     cache_all_pages: bool = False,
     coding: str | None = None,
 ) -> Response:
-    """Build the response for a page (PROTOCOL 5.6).
+    """Build the response for a page, without its body (PROTOCOL 5.6).
 
-    ``cursor`` is given for long-polls. ``coding`` selects the ETag; the caller compresses the body.
+    ``cursor`` is given for long-polls. ``coding`` selects the ETag.
     """
     from_now = request.at is OffsetSentinel.NOW
     headers = [*COMMON, SANDBOX, responses.next_offset(page.next)]
@@ -87,9 +86,14 @@ def response(
         if caching.matches(request.if_none_match, tag):
             return Response(304, headers)
     headers.append((b"content-type", page.content_type.encode()))
+    return Response(200, headers)
+
+
+def content(page: Page) -> bytes:
+    """Return the response body for a page."""
     for _ in inject_offsets(page):
         pass
-    return Response(200, headers, page.content)
+    return page.content
 
 
 def listing(page: Listing) -> Response:

@@ -39,7 +39,7 @@ _UNSUPPORTED_PATCH_HEADERS = ("Stream-TTL", "Stream-Expires-At", "Stream-Closed"
 
 RANGE_PARAMETERS = ("tail", "before", "since", "limit")
 """The query parameters that select a part of a stream (a protocol extension)."""
-_READ_PARAMETERS = frozenset({"offset", "live", "cursor", "view", *RANGE_PARAMETERS})
+_READ_PARAMETERS = frozenset({"offset", "live", "cursor", "view", "paged", *RANGE_PARAMETERS})
 _COUNT = re.compile(r"0|[1-9][0-9]{0,8}")
 
 ACCESS_TOKEN_PARAMETER = "access_token"  # noqa: S105  # A parameter name, not a secret.
@@ -56,6 +56,7 @@ class ReadMode(Enum):
 
 _READ_MODES: Mapping[str | None, ReadMode] = {
     None: ReadMode.CATCH_UP,
+    "false": ReadMode.CATCH_UP,
     "long-poll": ReadMode.LONG_POLL,
     "sse": ReadMode.SSE,
 }
@@ -82,6 +83,10 @@ class ReadRequest(msgspec.Struct, frozen=True):
     """Whether Last-Event-ID is the ID of a closing event."""
     limit: int | None = None
     """The number of messages at which each page ends."""
+    is_paged: bool = False
+    """Whether the response to a catch-up read holds only one page."""
+    reports_stream_id: bool = False
+    """Whether the response to a catch-up read has the Stream-Id header."""
 
     @property
     def reports_start(self) -> bool:
@@ -274,7 +279,9 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
             params[name] = value
     live = _READ_MODES.get(params.get("live"))
     if live is None:
-        raise BadRequest("live", "must be long-poll or sse")
+        raise BadRequest("live", "must be long-poll, sse or false")
+    if params.get("paged", "true") not in ("true", "false"):
+        raise BadRequest("paged", "must be true or false")
     if live is not ReadMode.CATCH_UP and "offset" not in params and "tail" not in params and "since" not in params:
         raise BadRequest("offset", "is required in live modes, unless tail or since is given")
     view = params.get("view")
@@ -291,6 +298,7 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
         view,
         has_credentials,
         headers.get(b"accept-encoding"),
+        is_paged=params.get("paged") == "true",
     )
     if not params.keys().isdisjoint(RANGE_PARAMETERS):
         request = _apply_range(request, offset, params)
@@ -324,7 +332,8 @@ def _apply_range(request: ReadRequest, offset: Offset | OffsetSentinel, params: 
         is_live=request.live is not ReadMode.CATCH_UP,
     )
     max_messages = None if limit is None else validation.validate_read_limit(_parse_count(limit))
-    return msgspec.structs.replace(request, at=at, limit=max_messages)
+    is_paged = request.is_paged or limit is not None or before is not None
+    return msgspec.structs.replace(request, at=at, limit=max_messages, is_paged=is_paged)
 
 
 def _parse_count(text: str) -> int:

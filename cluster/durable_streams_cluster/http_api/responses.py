@@ -4,7 +4,8 @@ See docs/design/consistency.md#unknown-outcomes.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
 
 import msgspec
 
@@ -70,11 +71,13 @@ _NO_STORE: Header = (b"cache-control", b"no-store")
 
 
 class Response(msgspec.Struct):
-    """A complete HTTP response. Header names are lower-case."""
+    """An HTTP response. Header names are lower-case."""
 
     status: int
     headers: list[Header]
     body: bytes = b""
+    send_body: Callable[[Any], Awaitable[None]] | None = None
+    """Sends a body of unknown length in place of ``body``, given ASGI's ``send``; see ``catch_up.send_streamed``."""
 
 
 def next_offset(offset: Offset) -> Header:

@@ -1,6 +1,6 @@
 """OpenTelemetry tracing of HTTP requests: one span per request, the parent of the work it causes in this process."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from durable_streams_cluster.common.asgi import Message, Receive, Scope, Send
@@ -86,6 +86,13 @@ class _TracedRequest:
         self._request.acknowledge(status, header_lines)
         _record_status(self._span, status)
         self._span.end()
+
+    async def run_asgi(self, app: Callable[[Scope, Receive, Send], Awaitable[None]]) -> None:
+        _record_status(self._span, 200)
+        try:
+            await self._request.run_asgi(app)
+        finally:
+            self._span.end()
 
     def fail(self, error: Exception) -> None:
         self._request.fail(error)

@@ -8,6 +8,8 @@ writes of small responses across connections.
 import asyncio
 import logging
 import re
+import socket
+import struct
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from random import SystemRandom
 from typing import Any
@@ -197,7 +199,7 @@ class Exchange(msgspec.Struct, eq=False):
         try:
             await app(scope, self.receive, self.send)
         except ResponseAborted:
-            self.transport.close()
+            self._close_incomplete()
             return
         except asyncio.CancelledError:
             self.transport.abort()  # The drain timed out.
@@ -217,7 +219,7 @@ class Exchange(msgspec.Struct, eq=False):
         if self.disconnected or self.response_complete:
             return
         if self.response_started and not self.head:
-            self.transport.close()  # The body has started. The client detects the failure from the truncation.
+            self._close_incomplete()
             return
         self.response_started, self.head = False, b""
         self.chunked_encoding, self.expected_content_length = None, 0
@@ -225,6 +227,22 @@ class Exchange(msgspec.Struct, eq=False):
         headers = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", b"%d" % len(body))]
         self._start(500, [*headers, (b"x-request-id", request_id), (b"connection", b"close")])
         self._write(body, more_body=False)
+
+    def _close_incomplete(self) -> None:
+        """Close the connection so that the client can tell that the response is incomplete."""
+        if self.expected_content_length == _UNTIL_CLOSE:
+            self.transport.abort()
+        else:
+            self.transport.close()
+
+    def _set_reset_on_close(self, *, is_enabled: bool) -> None:
+        """Choose whether closing the socket, even by a crash, sends a TCP reset.
+
+        An orderly close would mark an HTTP/1.0 body as complete. nginx speaks that version to its upstream by default.
+        """
+        if not self.transport.is_closing():
+            linger = struct.pack("ii", is_enabled, 0)
+            self.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
     def _request_id(self) -> bytes:
         """Return the request's ``x-request-id`` if it is valid, otherwise a random ID."""
@@ -312,6 +330,7 @@ class Exchange(msgspec.Struct, eq=False):
                 extra_lines = b"transfer-encoding: chunked\r\n"
             else:
                 self.keep_alive, self.expected_content_length = False, _UNTIL_CLOSE
+                self._set_reset_on_close(is_enabled=True)
         if self.waiting_for_100_continue and self.more_body and not self.body:
             self.is_body_declined, self.keep_alive = True, False  # The next bytes could be a body or a request.
         if not self.keep_alive and not closing:
@@ -351,6 +370,8 @@ class Exchange(msgspec.Struct, eq=False):
         else:
             self.transport.writelines([part for part in (prefix, body, suffix) if part])
         if not more_body:
+            if self.expected_content_length == _UNTIL_CLOSE:
+                self._set_reset_on_close(is_enabled=False)
             self._complete()
 
     def _complete(self) -> None:

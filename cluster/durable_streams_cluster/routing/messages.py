@@ -11,6 +11,7 @@ from typing import Any, get_args
 import msgspec
 
 from durable_streams_cluster.api.interface import (
+    BytePosition,
     Listing,
     OffsetSentinel,
     Page,
@@ -67,7 +68,7 @@ class Write(_Message, frozen=True, tag=2):
 
 
 class Read(_Message, frozen=True, tag=3):
-    """A linearizable read of one page. Exactly one of ``at``, ``tail`` and ``since`` is set."""
+    """A linearizable read of one page. Exactly one of ``at``, ``tail``, ``since`` and ``byte`` is set."""
 
     id: int
     path: str
@@ -76,6 +77,7 @@ class Read(_Message, frozen=True, tag=3):
     at: Offset | OffsetSentinel | None = None
     tail: Tail | None = None
     since: Since | None = None
+    byte: BytePosition | None = None
 
     @classmethod
     def create(cls, request_id: int, path: str, start: ReadStart, max_bytes: int | None, limit: int | None) -> "Read":
@@ -84,12 +86,14 @@ class Read(_Message, frozen=True, tag=3):
             return cls(request_id, path, max_bytes, limit, tail=start)
         if isinstance(start, Since):
             return cls(request_id, path, max_bytes, limit, since=start)
+        if isinstance(start, BytePosition):
+            return cls(request_id, path, max_bytes, limit, byte=start)
         return cls(request_id, path, max_bytes, limit, at=start)
 
     @property
     def start(self) -> ReadStart:
         """The position at which the read starts."""
-        return self.at or self.tail or self.since or OffsetSentinel.START
+        return self.at or self.tail or self.since or self.byte or OffsetSentinel.START
 
 
 class Head(_Message, frozen=True, tag=4):

@@ -21,6 +21,7 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
 from durable_streams_cluster.api.interface import (
     BadOffset,
+    BytePosition,
     ListedStream,
     Listing,
     OffsetGone,
@@ -396,6 +397,8 @@ class LocalStreamService:
         if not isinstance(lookup, tuple):
             return lookup
         ref, meta = lookup
+        if isinstance(at, BytePosition):
+            return SeekResult(ref, meta, _nearest_retained(meta, at), bounds)
         if isinstance(at, OffsetSentinel):
             return SeekResult(ref, meta, meta.tail_offset if at is OffsetSentinel.NOW else meta.head_offset, bounds)
         status = await self.inherited.classify_offset(ref, meta, at)
@@ -427,7 +430,7 @@ class LocalStreamService:
         return None if isinstance(page, asyncio.Future) else page
 
     def _read_local(
-        self, lookup: LookupResult, at: Offset | OffsetSentinel, bounds: PageBounds
+        self, lookup: LookupResult, at: Offset | OffsetSentinel | BytePosition, bounds: PageBounds
     ) -> "Page | ReadRejected | asyncio.Future[Page]":
         """Read from the local state. Return a future if the page is too large to build without yielding."""
         if not isinstance(lookup, tuple):
@@ -435,6 +438,8 @@ class LocalStreamService:
         ref, meta = lookup
         if at is OffsetSentinel.NOW:
             return self._make_page(ref, meta, meta.tail_offset, [])
+        if isinstance(at, BytePosition):
+            return self._read_range(ref, meta, _nearest_retained(meta, at), bounds)
         start = meta.head_offset if at is OffsetSentinel.START else at
         assert isinstance(start, Offset)
         status = read.classify_offset(self._view, ref, meta, start)
@@ -448,7 +453,7 @@ class LocalStreamService:
         bounds: PageBounds,
         inherited: InheritedRecords | None = None,
     ) -> "Page | asyncio.Future[Page]":
-        """Return the page at ``start``, which is an append boundary or beyond the tail.
+        """Return the page at ``start``, which has been validated and may be beyond the tail.
 
         ``inherited`` is required if the page starts before ``meta.remote_upto``.
         """
@@ -583,6 +588,10 @@ class LocalStreamService:
         if at.position <= max(meta.head, meta.remote_upto) or not _is_text(meta):
             return False
         return next(read.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
+
+
+def _nearest_retained(meta: StreamMeta, at: BytePosition) -> Offset:
+    return meta.offset_at(min(max(at.position, meta.head), meta.tail))
 
 
 def _reject_start(meta: StreamMeta, status: read.OffsetStatus) -> BadOffset | OffsetGone | None:

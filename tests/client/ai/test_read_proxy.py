@@ -76,6 +76,8 @@ class FailingTransport(httpx.AsyncBaseTransport):
         if request.url.host == "healthy":
             return httpx.Response(200, content=b"healthy")
         headers = {"content-type": "text/event-stream"} if "live" in request.url.params else {}
+        if "paged" in request.url.params:
+            headers["content-length"] = "1000"
         return httpx.Response(200, headers=headers, stream=self.Body(self))
 
     class Body(httpx.AsyncByteStream):
@@ -101,7 +103,15 @@ async def test_withholds_data_until_its_offset_arrives(cut: int) -> None:
     )
     async with browser_for(make_app(proxy)) as browser:
         assert (await browser.get("/streams/x?live=sse")).content == b": alive\n\n" + events + events
-        assert (await browser.get("/streams/x")).content == b"healthy"
+        assert (await browser.get("/streams/x?paged=true")).content == b"healthy"
+
+
+async def test_breaks_connection_if_node_fails_during_streamed_response() -> None:
+    proxy = ReadProxy(["http://dying", "http://healthy"], lambda *_: True)
+    proxy._client = httpx.AsyncClient(transport=FailingTransport(b"first page"))
+    async with browser_for(make_app(proxy)) as browser:
+        with pytest.raises(httpx.ReadError):
+            await browser.get("/streams/x")
 
 
 async def test_returns_503_when_cluster_is_unreachable() -> None:

@@ -11,7 +11,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, ReadStart, Since, StreamInfo, Tail
+from durable_streams_cluster.api.interface import (
+    BytePosition,
+    OffsetGone,
+    OffsetSentinel,
+    Page,
+    ReadStart,
+    Since,
+    StreamInfo,
+    Tail,
+)
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.config.prefix_policies import parse_policies
@@ -159,6 +168,7 @@ class History:
         positions = {*end_positions(whole), *(rng.randint(0, meta.tail + 1) for _ in range(4))}
         offsets = [meta.offset_at(position) for position in sorted(positions) if meta.generations]
         starts: list[ReadStart] = [START, OffsetSentinel.NOW, *offsets, *map(Since, self.times_ms)]
+        starts += map(BytePosition, sorted(positions))
         starts += [Tail(rng.randint(0, 12), before) for before in (None, None, None, *offsets)]
         for at in starts:
             max_bytes, limit = rng.choice([None, None, 1, 10, 30]), rng.choice([None, None, 1, 4])

@@ -157,10 +157,10 @@ def create_headers(request: types.CreateRequest, base: str) -> Headers:
 
 
 def read_params(offset: types.Offset, bounds: types.ReadBounds) -> dict[str, str]:
-    """Return the query parameters of a read (PROTOCOL 5.6)."""
+    """Return the query parameters of a read (PROTOCOL 5.6). ``paged`` keeps each response small."""
     since = _rfc3339(bounds.since_ms, "since") if bounds.since_ms is not None else None
     params = {"offset": offset, "tail": bounds.tail, "since": since, "before": bounds.before, "limit": bounds.limit}
-    return {name: str(value) for name, value in params.items() if value is not None}
+    return {name: str(value) for name, value in params.items() if value is not None} | {"paged": "true"}
 
 
 def replace_metadata_headers(request: types.ReplaceMetadataRequest) -> Headers:
@@ -321,6 +321,7 @@ def next_params(page: types.Page, response: Response, limit: int | None) -> dict
     """Return the query parameters of the read that follows a page (PROTOCOL 5.7)."""
     params = read_params(page.next_offset, types.ReadBounds(limit=limit))
     if page.up_to_date:
+        del params["paged"]  # A CDN can then collapse this request with those of other clients.
         params["live"] = "long-poll"
     if cursor := response.headers.get("stream-cursor"):
         # Without the cursor, a cache could serve the same empty response forever (PROTOCOL 10.1).

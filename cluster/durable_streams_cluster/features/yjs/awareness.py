@@ -116,9 +116,9 @@ class AwarenessHandler:
         if read_request.live is ReadMode.LONG_POLL:
             response = await self._live.long_poll(room, read_request, request)
         else:
-            response = pages.response(
-                await self._rooms.read(room, read_request.at), read_request, self._clock.wall_ms()
-            )
+            page = await self._rooms.read(room, read_request.at)
+            response = pages.response_head(page, read_request, self._clock.wall_ms())
+            response.body = page.content if response.status == 200 else b""
             self._metrics.read_bytes += len(response.body)
         if response is not None:
             headers = [header for header in response.headers if header[0] not in (b"cache-control", b"etag")]

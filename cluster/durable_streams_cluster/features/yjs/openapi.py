@@ -100,7 +100,7 @@ SECTION = Section(
                 replace(
                     streams.LIVE,
                     description="As in a stream. `true` means `long-poll` for a document and `sse` for awareness.",
-                    schema=one_of("long-poll", "sse", "true"),
+                    schema=one_of("long-poll", "sse", "true", "false"),
                 ),
                 *streams.READ_OPTIONS,
             ],

@@ -5,15 +5,14 @@ or a few merged updates (``compactor``). A read from the start therefore returns
 updates. There is no separate snapshot store: ``offset=snapshot`` refers to the compacted prefix.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService, parse_numeric_id
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.features.yjs import paths
@@ -22,14 +21,12 @@ from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.features.yjs.requests import require
 from durable_streams_cluster.features.yjs.responses import METHODS, method_not_allowed, to_read_query, translate_error
 from durable_streams_cluster.features.yjs.writer import UpdateWriter
-from durable_streams_cluster.http_api import caching, codings, pages, requests, responses
-from durable_streams_cluster.http_api.codings import Selection
+from durable_streams_cluster.http_api import caching, codings, requests, responses
 from durable_streams_cluster.http_api.extensions import (
     ExtensionHost,
     HttpApi,
     Request,
     RequestRejected,
-    ResponseAborted,
     Route,
 )
 from durable_streams_cluster.http_api.headers import COMMON
@@ -58,7 +55,6 @@ class YjsApi:
         writer: UpdateWriter,
         awareness: AwarenessHandler,
         limits: Limits,
-        clock: Clock,
         metrics: Metrics,
     ) -> None:
         self._host = host
@@ -66,7 +62,6 @@ class YjsApi:
         self._writer = writer
         self._awareness = awareness
         self._limits = limits
-        self._clock = clock
         self._metrics = metrics
 
     def build_api(self) -> HttpApi[Document]:
@@ -125,97 +120,17 @@ class YjsApi:
         if offset.endswith(f"_{SNAPSHOT}"):
             return await self._read_snapshot(request, document, offset.removesuffix(f"_{SNAPSHOT}"))
         read_request = requests.decode_read(to_read_query(query, "long-poll"), request.headers, principal)
-        if read_request.live is requests.ReadMode.CATCH_UP:
-            return await self._read_catch_up(request, document, read_request)
-        return await self._host.read(document.log_path, read_request, request)
+        return await self._host.read(document.log_path, replace(read_request, reports_stream_id=True), request)
 
-    async def _read_catch_up(
-        self, request: Request, document: Document, read_request: requests.ReadRequest
-    ) -> Response | None:
-        """Serve a catch-up read that spans several pages in one response.
-
-        The browser client reports the document as synced after the first response. Only a single page is compressed:
-        several pages would need one compression per reader, because some clients decode only the first gzip member.
-        """
-        first_page = await self._streams.read(document.log_path, read_request.at)
-        if not isinstance(first_page, Page):
-            return responses.from_read_rejection(first_page)
-        page, size = first_page, first_page.size
-        while not page.up_to_date and size < self._limits.max_append_bytes:
-            next_page = await self._streams.read(document.log_path, page.next, linearizable=False)
-            if not isinstance(next_page, Page):
-                return responses.from_read_rejection(next_page)
-            page = next_page
-            size += page.size
-        selection = codings.negotiate(read_request.accept_encoding, size) if page is first_page else None
-        response = pages.response(
-            replace(page, start=first_page.start, records=[], encoded={}),
-            read_request,
-            self._clock.wall_ms(),
-            coding=None if selection is None else selection.coding,
-        )
-        caching.add_vary(response.headers, b"accept-encoding")
-        response.headers.append(responses.integer_header(b"stream-id", parse_numeric_id(first_page.stream_id)))
-        if response.status == 304:
+    async def _send(self, request: Request, response: Response) -> Response | None:
+        """Send a response that may be large. A large body is sent in chunks, with backpressure."""
+        if len(response.body) <= CHUNK_BYTES:
             return response
-        self._metrics.read_bytes += size
-        if page is first_page:
-            bodies = [record.body for record in page.records]
-            return await self._send(request, response, await self._compress(response, bodies, selection, page))
-        start, end, stream_id = first_page.start, page.next, first_page.stream_id
-        del first_page, page
-        await self._start_response(request, response)
-        await self._send_log(request, document.log_path, stream_id, start, end)
-        return None
-
-    async def _compress(
-        self, response: Response, bodies: Sequence[bytes], selection: Selection | None, page: Page, variant: str = ""
-    ) -> Sequence[bytes]:
-        """Return the parts of the body to send. If they are compressed, add Content-Encoding to the response."""
-        if selection is None:
-            return bodies
-        result = await self._host.compressor.compress(
-            Response(200, [], b"".join(bodies)), selection, page, variant=variant
-        )
-        response.headers += result.headers
-        # If the body is incompressible, drop the joined copy, so that a slow client does not keep it in memory.
-        return [result.body] if result.headers else bodies
-
-    async def _send_log(self, request: Request, log_path: str, stream_id: str, offset: Offset, end: Offset) -> None:
-        """Stream the data between two offsets, reading each page only when the client is ready for it.
-
-        Pages are read again here, because otherwise slow clients would keep them in memory. The length is not known in
-        advance: if the document is compacted in the meantime, the merged updates are sent from their start. The
-        resulting duplicates are harmless.
-        """
-        while offset.position < end.position:
-            page = await self._streams.read(log_path, offset, CHUNK_BYTES, linearizable=False)
-            if not isinstance(page, Page) or page.stream_id != stream_id or not page.records:
-                raise ResponseAborted  # The document was deleted in the meantime.
-            offset = page.next
-            for record in page.records:
-                await self._send_chunks(request, record.body)
-        await request.send({"type": "http.response.body", "body": b""})
-
-    async def _start_response(self, request: Request, response: Response, *headers: tuple[bytes, bytes]) -> None:
         self._host.budget.check(CHUNK_BYTES)
-        start = {"type": "http.response.start", "status": response.status, "headers": [*response.headers, *headers]}
-        await request.send(start)
-
-    async def _send_chunks(self, request: Request, body: bytes) -> None:
-        for start in range(0, len(body), CHUNK_BYTES):
-            chunk = body[start : start + CHUNK_BYTES]
+        await request.send({"type": "http.response.start", "status": 200, "headers": responses.frame_headers(response)})
+        for start in range(0, len(response.body), CHUNK_BYTES):
+            chunk = response.body[start : start + CHUNK_BYTES]
             await request.send({"type": "http.response.body", "body": chunk, "more_body": True})
-
-    async def _send(self, request: Request, response: Response, bodies: Sequence[bytes]) -> Response | None:
-        """Respond with a body that may be large. A large body is sent in chunks, with backpressure."""
-        size = sum(map(len, bodies))
-        if size <= CHUNK_BYTES:
-            response.body = b"".join(bodies)
-            return response
-        await self._start_response(request, response, (b"content-length", str(size).encode()))
-        for body in bodies:
-            await self._send_chunks(request, body)
         await request.send({"type": "http.response.body", "body": b""})
         return None
 
@@ -244,10 +159,12 @@ class YjsApi:
             return responses.problem(404, "SNAPSHOT_NOT_FOUND", message)
         content_type = (b"content-type", BINARY.encode())
         headers = [*COMMON, content_type, responses.next_offset(page.next), (b"cache-control", caching.NO_STORE)]
-        response = Response(200, [*headers, (b"vary", b"accept-encoding")])
+        response = Response(200, [*headers, (b"vary", b"accept-encoding")], update)
         selection = codings.negotiate(request.headers.get(b"accept-encoding"), len(update))
         self._metrics.read_bytes += len(update)
-        return await self._send(request, response, await self._compress(response, [update], selection, page, SNAPSHOT))
+        if selection is not None:
+            await self._host.compressor.compress(response, selection, page, variant=SNAPSHOT)
+        return await self._send(request, response)
 
 
 def _resolve(request: Request) -> tuple[str, Document]:

@@ -27,7 +27,7 @@ def _serve_documents(context: NodeContext | GatewayContext, validator: MergePool
         live = LiveReads(rooms, host.budget, limits, clock, context.rng, context.metrics)
         host.auth.on_change(live.reauthenticate)
         awareness = AwarenessHandler(host, streams, rooms, live, clock, context.metrics)
-        documents = YjsApi(host, streams, writer, awareness, limits, clock, context.metrics)
+        documents = YjsApi(host, streams, writer, awareness, limits, context.metrics)
         return HttpRoutes(apis={PREFIX: documents.build_api()}, description=openapi.SECTION)
 
     # A room's name starts with the path of its document's log.

@@ -147,8 +147,9 @@ READ_FROM = Query(
 )
 LIVE = Query(
     "live",
-    "`long-poll` waits for data and then returns one page. `sse` follows the stream as server-sent events.",
-    one_of("long-poll", "sse"),
+    "`long-poll` waits for data and then returns one page. `sse` follows the stream as server-sent events. "
+    "`false` is the default, a catch-up read.",
+    one_of("long-poll", "sse", "false"),
 )
 BODY_CODING = Header("Content-Encoding", "`gzip` if the body is compressed. The server decompresses it.")
 ACCEPT_ENCODING = Header("Accept-Encoding", "Allow `gzip` or `zstd` for the response. Live reads are not compressed.")
@@ -171,6 +172,7 @@ EXTENDED_READ_OPTIONS = (
 """The parameters that select a part of a stream. Yjs documents do not support them."""
 READ_OPTIONS = (
     ACCEPT_ENCODING,
+    Query("paged", "`true` makes a catch-up read return only one page of about 1 MiB.", one_of("true", "false")),
     Query("cursor", "The last `Stream-Cursor`. It keeps a cache from answering a live read with an old response."),
     Header("If-None-Match", "The `ETag` of a cached page."),
     Header("Last-Event-ID", "With `live=sse`, the `id` of the last event received. It overrides the start position."),
@@ -297,7 +299,8 @@ def _describe_read(views: Mapping[str, str]) -> Operation:
         request="GET /v1/stream/{path}",
         routes=["stream.read", *(f"view.{name}" for name in views)],
         summary="Read a stream",
-        description="A response holds one page. Continue from `Stream-Next-Offset` until `Stream-Up-To-Date` is set.",
+        description="A catch-up read returns the data up to the tail, within the `max-catch-up-bytes` setting. "
+        "Continue from `Stream-Next-Offset` until `Stream-Up-To-Date` is set.",
         scopes="`read`",
         parameters=[_PATH, READ_FROM, LIVE, *EXTENDED_READ_OPTIONS, *([view] if views else []), *READ_OPTIONS],
         responses=describe_page("A page in the stream's content type, or events.", EXTENDED_READ_HEADERS, content),

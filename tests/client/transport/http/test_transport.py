@@ -224,7 +224,8 @@ async def test_consumer_echoes_cursor() -> None:
         assert [page.text() async for page in client.stream("s").consume()] == ["a", "b", "c"]
     live = {"offset": "2", "live": "long-poll"}
     cursors = [{}, {"cursor": "7 & 8"}, {"cursor": "9"}]
-    assert requests == [{"offset": "-1"}, {"offset": "1"}, *(live | cursor for cursor in cursors)]
+    catch_up = [{"offset": offset, "paged": "true"} for offset in ("-1", "1")]
+    assert requests == [*catch_up, *(live | cursor for cursor in cursors)]
 
 
 @pytest.mark.parametrize("body", ["[12,34", "12,34]", "<html>", "["])
