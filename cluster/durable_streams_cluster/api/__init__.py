@@ -11,6 +11,7 @@ Modules:
     watch: Change notifications for live readers.
     live_cursor: The position of a live read, which every protocol uses.
     backpressure: Read backpressure, through a memory budget for unsent responses.
+    page_budget: The memory budget of the pages that requests hold.
 
 May depend on ``streams`` and lower layers.
 """

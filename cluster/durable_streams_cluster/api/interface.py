@@ -46,9 +46,9 @@ class Since(msgspec.Struct, frozen=True):
 
 
 class BytePosition(msgspec.Struct, frozen=True):
-    """A start position at any byte, or at the nearest end of the retained data. Clients cannot request it.
+    """A start position at the end of the append that holds a byte, or at the tail. Clients cannot request it.
 
-    The page may start inside an append. It still ends with one, so the read finds the next offset after a byte.
+    The page is empty: the read only finds the next offset after the byte, or after the head if the byte is trimmed.
     """
 
     position: int

@@ -8,6 +8,7 @@ A reader with its own task follows a stream like this::
                 await send(page)
             if page.closed or cursor.is_cancelled:
                 break
+            del page  # It counts against the page budget.
             await cursor.wait(push=try_send)
 
 A cursor that has reached the tail is *parked*. While it is parked, it *pushes* the page of each notification to the

@@ -43,6 +43,12 @@ PRODUCER_WINDOW = 64
 MAX_ENTRY_BYTES = MIB
 """Maximum size of a Raft entry that batches several commands. A larger append gets an entry of its own."""
 
+RECORD_CHUNK_BYTES = 256 * KIB
+"""Maximum size of a chunk of a record's body. A body above half this size is stored in chunks.
+
+This is part of the stored format.
+"""
+
 MAX_BATCH_BYTES = 256 * MIB
 """Maximum size of one write batch. ``storage.rocksdb.store`` rejects a larger one, which stops the node."""
 
@@ -71,7 +77,8 @@ class MemoryShares:
     A quarter goes to RocksDB's block cache. Memtables use up to four times ``flush_bytes``: two are being flushed, and
     the active one may grow to twice its size meanwhile, at which point ``storage.rocksdb.store`` rejects writes. Each
     byte in flight is held up to three times: in the request body, the log entry and the stream data. The remainder
-    covers caches of decoded and encoded data, and responses that clients have not read yet.
+    covers caches of decoded and encoded data, the pages that requests hold (``api.page_budget``), and responses that
+    clients have not read yet.
     """
 
     cache_bytes: int

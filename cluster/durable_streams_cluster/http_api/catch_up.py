@@ -77,7 +77,7 @@ class CatchUpReads:
         if not (page.up_to_date or read.is_paged):
             # Positions in a compacted prefix say nothing about its size, so the limit applies to the data after it.
             last_byte = max(page.start.position, page.compacted_upto) + self.limits.max_catch_up_bytes - 1
-            last = await self.streams.read(path, BytePosition(last_byte), 1)
+            last = await self.streams.read(path, BytePosition(last_byte))
             if not isinstance(last, Page):
                 return responses.from_read_rejection(last)
             if last.stream_id != page.stream_id:

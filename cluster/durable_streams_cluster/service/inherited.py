@@ -34,18 +34,14 @@ from durable_streams_cluster.streams.commands import Fork, ResolvedFork
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.seek import CountResult
-from durable_streams_cluster.streams.view import Record, StreamView
+from durable_streams_cluster.streams.view import Record, StreamView, estimate_memory, truncate_record
 
 QUERY_TIMEOUT_S = 5.0
 """Time limit of a query, including its time in the queue."""
 MAX_QUERIES = 4
 """Maximum number of queries in flight per shard and size class. A shard that is down delays no other."""
 CACHE_BYTES = 16 * MIB
-MAX_LOADED_BYTES = 64 * MIB
-"""Memory of the fetched records of all unfinished pages, above which further reads are rejected."""
 _ANSWER_OVERHEAD_BYTES = 1_024
-_RECORD_OVERHEAD_BYTES = 160
-_BOUNDARY_BYTES = 40
 
 
 class SegmentLost(Exception):
@@ -68,10 +64,14 @@ class InheritedRecords(NamedTuple):
     """Whether no inherited record follows them, so that the page can continue with local records."""
 
 
+NO_INHERITED_RECORDS = InheritedRecords([], is_complete=True)
+
+
 class InheritedReader:
     """The client side of segment queries, with a cache of their answers."""
 
-    def __init__(self, view: StreamView, shards: ShardCalls) -> None:
+    def __init__(self, view: StreamView, shards: ShardCalls, max_loaded_bytes: int) -> None:
+        """Create the reader. ``max_loaded_bytes`` limits the fetched records of all unfinished pages."""
         self._view = view
         self._shards = shards
         self._queues: defaultdict[int, WorkQueue] = defaultdict(partial(WorkQueue, MAX_QUERIES))
@@ -79,6 +79,7 @@ class InheritedReader:
         self._cache: OrderedDict[Query, tuple[Answer, int]] = OrderedDict()
         self._cache_bytes = 0
         self._loaded_bytes = 0
+        self._max_loaded_bytes = max_loaded_bytes
 
     async def classify_offset(self, ref: StreamRef, meta: StreamMeta, offset: Offset) -> read.OffsetStatus:
         """Classify an offset of any local stream. Only an offset inside an inherited segment needs a query.
@@ -99,6 +100,16 @@ class InheritedReader:
         """Return the last append boundary at or before ``position``, a retained byte before ``meta.remote_upto``."""
         return (await self._query(meta, meta.inherited_at(position), FindBoundary(position))).position
 
+    async def append_end(self, ref: StreamRef, meta: StreamMeta, position: int) -> int:
+        """Return the end of the append that holds the retained byte ``position`` of any local stream, or the tail."""
+        if position >= meta.remote_upto:
+            record = next(read.records(self._view, ref, meta, position), None)
+            return meta.tail if record is None else truncate_record(record, 0).end
+        segment = meta.inherited_at(position)
+        if segment.compacted_prefix is not None:
+            return segment.hi
+        return position + (await self._query(meta, segment, ReadRecords(position, segment.hi, 0, 1))).size
+
     async def byte_at(self, meta: StreamMeta, position: int) -> bytes:
         """Return the byte at ``position``, which is retained, before ``meta.remote_upto`` and not compacted."""
         answer = await self._query(meta, meta.inherited_at(position), ReadRecords(position, position + 1, 1, 1))
@@ -110,7 +121,7 @@ class InheritedReader:
     ) -> AsyncIterator[InheritedRecords]:
         """Fetch the inherited records that a page from byte ``start`` to at most ``end`` can hold.
 
-        They count towards ``MAX_LOADED_BYTES`` until the context ends, and may exceed the page's limits by one record.
+        They count towards ``max_loaded_bytes`` until the context ends. Only a single append can exceed ``max_bytes``.
 
         Raises:
             Overloaded: Other pages hold too much memory.
@@ -123,7 +134,9 @@ class InheritedReader:
                     is_complete = False
                     break
                 answer = await self._query(meta, segment, ReadRecords(low, high, max_bytes, max_appends))
-                if self._loaded_bytes - loaded_bytes > MAX_LOADED_BYTES:
+                if answer.size > max_bytes and not records:  # The page consists of one large append.
+                    answer = await self._query(meta, segment, ReadRecords(low, high, answer.size, 1))
+                if self._loaded_bytes - loaded_bytes > self._max_loaded_bytes:
                     raise Overloaded("too many reads of data that forks inherit from other shards are in progress")
                 size = _memory_bytes(answer)
                 loaded_bytes += size
@@ -219,7 +232,4 @@ def _overlapping(meta: StreamMeta, start: int, end: int) -> Iterator[tuple[Inher
 
 
 def _memory_bytes(answer: Answer) -> int:
-    if not answer.records:
-        return _ANSWER_OVERHEAD_BYTES
-    overhead_bytes = _RECORD_OVERHEAD_BYTES * len(answer.records) + _BOUNDARY_BYTES * answer.count
-    return _ANSWER_OVERHEAD_BYTES + overhead_bytes + answer.size
+    return _ANSWER_OVERHEAD_BYTES + estimate_memory(answer.records)

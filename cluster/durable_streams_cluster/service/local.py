@@ -4,16 +4,17 @@ Reads use the committed state, and writes are proposed to the Raft group. Writes
 expired stream as deleted (see ``ExpiryManager``).
 
 A read returns a page: consecutive records of one stream. To build a page, the service reads the records in slices and
-yields to the event loop between slices.
+yields to the event loop between slices. Only a small page is built at once. Any other waits for its turn and for memory
+(``api.page_budget``), and holds no records or storage iterators meanwhile.
 
 Writes are validated against the stream's prefix policy, which is the configuration shared by all streams under a path
 prefix.
 """
 
 import asyncio
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -34,12 +35,14 @@ from durable_streams_cluster.api.interface import (
     Tail,
     format_stream_id,
 )
+from durable_streams_cluster.api.page_budget import SMALL_PAGE_BYTES, PageBudget
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.api.validation import BadRequest, validate_write_command
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
-from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, MIB, RESERVED_PREFIX, Limits
+from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
+from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
@@ -50,7 +53,12 @@ from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.fork_intents import IntentCoordinator
 from durable_streams_cluster.service.fork_protocol import ForkSteps
 from durable_streams_cluster.service.forks import ForkResolver
-from durable_streams_cluster.service.inherited import InheritedReader, InheritedRecords, SegmentLost
+from durable_streams_cluster.service.inherited import (
+    NO_INHERITED_RECORDS,
+    InheritedReader,
+    InheritedRecords,
+    SegmentLost,
+)
 from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.pins import PinManager
@@ -58,7 +66,7 @@ from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
 from durable_streams_cluster.service.reconciliation import Reconciler
 from durable_streams_cluster.service.remote_usage import WATCH_USAGE, RemoteUsage, UsageReporter
 from durable_streams_cluster.service.retention import RetentionManager
-from durable_streams_cluster.service.scan import is_stored_data_unchanged
+from durable_streams_cluster.service.scan import is_stored_data_unchanged, run_slices
 from durable_streams_cluster.service.seeker import MAX_ATTEMPTS, Seeker, SeekResult
 from durable_streams_cluster.service.segment_server import QUERY_SEGMENT, SegmentServer
 from durable_streams_cluster.service.stream_info import describe_listed_stream, describe_stream, estimate_row_bytes
@@ -70,13 +78,17 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_j
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
 from durable_streams_cluster.streams.seek import MessageCounter
-from durable_streams_cluster.streams.view import Record, limit_records
+from durable_streams_cluster.streams.view import ChunkedRecord, Record, StoredRecord, limit_records
 from durable_streams_cluster.telemetry.supervisor import Task
 
 AFTER_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"
 """A path that sorts after all internal streams. A listing skips those streams by resuming after this path."""
 
-PAGE_CACHE_BYTES = 22 * MIB
+PAGE_CACHE_BUDGET_DIVISOR = 24
+"""The page cache may use 1/N of the memory budget. Its pages count against ``PageBudget``, so it must be smaller."""
+
+INHERITED_BUDGET_DIVISOR = 8
+"""The records that unfinished pages have fetched from other shards may use 1/N of the memory budget."""
 
 LIST_SLICE = 100
 """Number of streams that a listing examines before it yields to the event loop."""
@@ -88,13 +100,7 @@ SLICE_RECORDS = 250
 """Number of records that a page build reads before it yields to the event loop; about two milliseconds of work."""
 
 FIRST_SLICE_RECORDS = 64
-"""Number of records that a page build reads before it first yields.
-
-The limit bounds the memory of a build that must wait because ``MAX_PAGE_BUILDS`` others are running.
-"""
-
-MAX_PAGE_BUILDS = 2
-"""Maximum number of concurrent page builds per size class. Each reads one slice per event loop iteration."""
+"""Number of records from which a page is not built at once, however small they are."""
 
 MAX_PAGE_APPENDS = 50_000
 """Number of appends after which a page takes no further record. Encoding a page costs time for each append."""
@@ -111,6 +117,9 @@ node has prefix policies.
 
 _Stage = Callable[[WriteCommand, int], WriteFuture]
 """A stage of the write path. It takes a command and the memory that the command holds, in bytes."""
+
+_PendingPage = Callable[[], Awaitable[Page | None]]
+"""A page that cannot be built at once. The result is None if its records are removed before the build ends."""
 
 
 class LocalStreamService:
@@ -131,7 +140,7 @@ class LocalStreamService:
         self._shards = shards
         self._limits = limits
         self._policies = policies
-        self.inherited = InheritedReader(group.view, shards)
+        self.inherited = InheritedReader(group.view, shards, limits.memory_budget // INHERITED_BUDGET_DIVISOR)
         shards.serve(QUERY_SEGMENT, SegmentServer(group, self._read_barrier).answer)
         self.retention = RetentionManager(group, policies, self.inherited)
         self.leases = LeaseManager(group)
@@ -160,10 +169,10 @@ class LocalStreamService:
         self._authenticator = authenticator
         self.remote_usage = RemoteUsage(shards, lambda: authenticator is not None and authenticator.has_owner_quotas)
         shards.serve_stream(WATCH_USAGE, UsageReporter(group).watch)
-        self._pages = PageCache(PAGE_CACHE_BYTES)
-        self._page_builds: dict[PageKey, asyncio.Future[Page]] = {}
+        self._pages = PageCache(limits.memory_budget // PAGE_CACHE_BUDGET_DIVISOR)
+        self._page_builds = SingleFlight[PageKey, Page | None]()
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
-        self._build_permits = WorkQueue(MAX_PAGE_BUILDS)
+        self.page_budget = PageBudget(limits)
         # A write passes four stages in order: binding, prefix policies, owner quotas and fork resolution. Each stage
         # passes it on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
@@ -336,19 +345,16 @@ class LocalStreamService:
         try:
             lookup = await self.expiry.lookup(path, renew=True) if linearizable else self.expiry.lookup_local(path)
             bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes), limit)
-            if isinstance(lookup, tuple) and lookup[1].inherited:
-                return await self._read_across_shards(path, lookup, at, bounds)
-            page: Page | ReadRejected | asyncio.Future[Page]
-            if isinstance(at, Tail | Since):
-                found = await self._seeker.find(path, lookup, at, bounds)
-                if not isinstance(found, SeekResult):
-                    return found
-                if found.meta.inherited:  # The stream was replaced during the search.
-                    return await self._read_across_shards(path, (found.ref, found.meta), at, bounds)
-                page = self._read_range(found.ref, found.meta, found.start, found.bounds)
-            else:
-                page = self._read_local(lookup, at, bounds)
-            return await asyncio.shield(page) if isinstance(page, asyncio.Future) else page
+            for _ in range(MAX_ATTEMPTS):
+                page: Page | ReadRejected | _PendingPage | None
+                if isinstance(at, Tail | Since | BytePosition) or (isinstance(lookup, tuple) and lookup[1].inherited):
+                    page = await self._find_and_read(path, lookup, at, bounds)
+                elif callable(page := self._read_local(lookup, at, bounds)):
+                    page = await page()
+                if page is not None:
+                    return page
+                lookup = self.expiry.lookup_local(path)
+            raise Overloaded("cannot read the stream: it was trimmed or compacted during every attempt")
         except SegmentLost as lost:
             return await self._explain_lost_segment(path, lookup, lost)
         except StorageError as error:
@@ -365,28 +371,26 @@ class LocalStreamService:
             return current
         return OffsetGone(lost.end) if isinstance(before, tuple) and before[0] == current[0] else NotFound()
 
-    async def _read_across_shards(
+    async def _find_and_read(
         self, path: str, lookup: LookupResult, at: ReadStart, bounds: PageBounds
-    ) -> Page | ReadRejected:
-        """Read a fork that has segments on other shards. Start over if it is trimmed or deleted during a query."""
-        for _ in range(MAX_ATTEMPTS):
-            found = await self._find_start(path, lookup, at, bounds)
-            if not isinstance(found, SeekResult):
-                return found
-            ref, meta, start, page_bounds = found
-            async with self.inherited.load_records(
-                meta,
-                start.position,
-                meta.tail if page_bounds.end is None else page_bounds.end,
-                max_bytes=page_bounds.max_bytes,
-                max_appends=min(page_bounds.limit or MAX_PAGE_APPENDS, MAX_PAGE_APPENDS),
-            ) as inherited:
-                if is_stored_data_unchanged(self._view, ref, meta):
-                    build = self._read_range(ref, meta, start, page_bounds, inherited)
-                    page = await asyncio.shield(build) if isinstance(build, asyncio.Future) else build
-                    return await self._mark_inherited_cr(meta, page)
-            lookup = self.expiry.lookup_local(path)
-        raise Overloaded("cannot read inherited data: the stream was trimmed during every attempt")
+    ) -> Page | ReadRejected | None:
+        """Run a read that needs a search or other shards. Return None if its records are removed in the meantime."""
+        found = await self._find_start(path, lookup, at, bounds)
+        if not isinstance(found, SeekResult):
+            return found
+        ref, meta, start, bounds = found
+        async with self.inherited.load_records(
+            meta,
+            start.position,
+            meta.tail if bounds.end is None else bounds.end,
+            max_bytes=bounds.max_bytes,
+            max_appends=min(bounds.limit or MAX_PAGE_APPENDS, MAX_PAGE_APPENDS),
+        ) as inherited:
+            if not is_stored_data_unchanged(self._view, ref, meta, start.position):
+                return None
+            result = self._read_range(ref, meta, start, bounds, inherited)
+            page = await result() if callable(result) else result
+            return None if page is None else await self._mark_inherited_cr(meta, page)
 
     async def _find_start(
         self, path: str, lookup: LookupResult, at: ReadStart, bounds: PageBounds
@@ -398,7 +402,8 @@ class LocalStreamService:
             return lookup
         ref, meta = lookup
         if isinstance(at, BytePosition):
-            return SeekResult(ref, meta, _nearest_retained(meta, at), bounds)
+            end = await self.inherited.append_end(ref, meta, min(max(at.position, meta.head), meta.tail))
+            return SeekResult(ref, meta, meta.offset_at(end), replace(bounds, end=end))
         if isinstance(at, OffsetSentinel):
             return SeekResult(ref, meta, meta.tail_offset if at is OffsetSentinel.NOW else meta.head_offset, bounds)
         status = await self.inherited.classify_offset(ref, meta, at)
@@ -427,36 +432,26 @@ class LocalStreamService:
             page = self._read_local(lookup, at, bounds)
         except StorageError as error:
             raise self._group.fail(error) from error
-        return None if isinstance(page, asyncio.Future) else page
+        return None if callable(page) else page
 
     def _read_local(
-        self, lookup: LookupResult, at: Offset | OffsetSentinel | BytePosition, bounds: PageBounds
-    ) -> "Page | ReadRejected | asyncio.Future[Page]":
-        """Read from the local state. Return a future if the page is too large to build without yielding."""
+        self, lookup: LookupResult, at: Offset | OffsetSentinel, bounds: PageBounds
+    ) -> Page | ReadRejected | _PendingPage:
+        """Read from the local state."""
         if not isinstance(lookup, tuple):
             return lookup
         ref, meta = lookup
         if at is OffsetSentinel.NOW:
             return self._make_page(ref, meta, meta.tail_offset, [])
-        if isinstance(at, BytePosition):
-            return self._read_range(ref, meta, _nearest_retained(meta, at), bounds)
         start = meta.head_offset if at is OffsetSentinel.START else at
         assert isinstance(start, Offset)
         status = read.classify_offset(self._view, ref, meta, start)
-        return _reject_start(meta, status) or self._read_range(ref, meta, start, bounds)
+        return _reject_start(meta, status) or self._read_range(ref, meta, start, bounds, NO_INHERITED_RECORDS)
 
     def _read_range(
-        self,
-        ref: StreamRef,
-        meta: StreamMeta,
-        start: Offset,
-        bounds: PageBounds,
-        inherited: InheritedRecords | None = None,
-    ) -> "Page | asyncio.Future[Page]":
-        """Return the page at ``start``, which has been validated and may be beyond the tail.
-
-        ``inherited`` is required if the page starts before ``meta.remote_upto``.
-        """
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords
+    ) -> Page | _PendingPage:
+        """Return the page at ``start``, which is an append boundary or beyond the tail."""
         if start.position < (meta.tail if bounds.end is None else bounds.end):
             return self._get_page(ref, meta, start, bounds, inherited)
         page = self._make_page(ref, meta, start, [], bounds.end)
@@ -485,77 +480,73 @@ class LocalStreamService:
         return page
 
     def _get_page(
-        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords | None
-    ) -> "Page | asyncio.Future[Page]":
-        """Return the page at ``start`` from the cache or build it. Concurrent readers share one build."""
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords
+    ) -> Page | _PendingPage:
+        """Return the page at ``start`` if it is cached or small. Concurrent readers share any other build."""
         key = (ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, bounds)
         page = self._pages.get(key)
         if page is not None:
             return page
-        build = self._page_builds.get(key)
-        if build is None:
-            slices = self._build_page(ref, meta, start, bounds, inherited)
-            try:
-                next(slices)
-            except StopIteration as stop:  # The common case: the page fits into the first slice.
-                built: Page = stop.value
-                self._pages.put(key, built)
-                return built
-            size = min(bounds.max_bytes, meta.tail - start.position)
-            build = self._page_builds[key] = asyncio.ensure_future(self._finish_page_build(key, slices, size))
-            build.add_done_callback(_retrieve_exception)
-        return build
-
-    async def _finish_page_build(self, key: PageKey, slices: Generator[None, None, Page], size: int) -> Page:
         try:
-            async with self._build_permits.permit(size):
-                while True:
-                    await asyncio.sleep(0)
-                    next(slices)
-        except StopIteration as stop:
-            page: Page = stop.value
-            self._pages.put(key, page)
+            # Discard a build that needs more than one slice, so that it holds nothing while it waits.
+            min_size = next(self._build_page(ref, meta, start, bounds, inherited)) or 0
+        except StopIteration as stop:  # The common case.
+            built: Page = stop.value
+            self._pages.put(key, built)
+            return built
+        # Compacted records can be larger than the range that they cover.
+        is_compacted = start.position < read.compacted_upto(self._view, ref, meta)
+        size = bounds.max_bytes if is_compacted else min(bounds.max_bytes, meta.tail - start.position)
+        size = max(size, min_size)
+        slices = self._build_page(ref, meta, start, bounds, inherited)
+        is_valid = partial(is_stored_data_unchanged, self._view, ref, meta, start.position)
+        return partial(self._page_builds.run, key, partial(self._run_page_build, key, slices, is_valid, size))
+
+    async def _run_page_build(
+        self, key: PageKey, slices: Generator[object, None, Page], is_valid: Callable[[], bool], size: int
+    ) -> Page | None:
+        async with self.page_budget.reserve(size):
+            page = await run_slices(slices, is_valid)
+            if page is not None:
+                self.page_budget.charge(page)
+                self._pages.put(key, page)
             return page
-        finally:
-            del self._page_builds[key]
 
     def _build_page(
-        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords | None
-    ) -> Generator[None, None, Page]:
-        """Build the page at ``start``, yielding after each slice of records. The generator returns the page."""
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords
+    ) -> Generator[int | None, None, Page]:
+        """Build the page at ``start`` in slices. The generator returns the page.
+
+        The first slice keeps at most ``SMALL_PAGE_BYTES`` and loads no chunked record. If the generator pauses before a
+        record, it yields the size that the page will have with that record.
+        """
         records: list[Record] = []
-        after_cr = False
-        append_count = 0
-        # Call compacted_upto and _follows_cr before the first yield: the stream may be deleted while this generator is
-        # paused.
-        compacted_upto = read.compacted_upto(self._view, ref, meta)
+        append_count = size = 0
         counter = MessageCounter(bounds.limit, is_json=meta.is_json) if bounds.limit is not None else None
-        source: Iterable[Record]
-        if inherited is None:
-            source = read.records(self._view, ref, meta, start.position, bounds.end)
-        elif inherited.is_complete:
+        source: Iterable[StoredRecord] = inherited.records
+        if inherited.is_complete:
             local = read.records(self._view, ref, meta, max(start.position, meta.remote_upto), bounds.end)
-            # Read the first local record now. That opens the snapshot, which must happen before the first yield.
-            source = chain(inherited.records, list(islice(local, 1)), local)
-        else:
-            source = inherited.records
-        for record in limit_records(source, bounds.max_bytes):
-            page_starts_with_lf = not records and record.body[:1] == b"\n"
-            if page_starts_with_lf:
-                after_cr = self._follows_cr(ref, meta, start)
+            source = chain(source, local)
+        for stored in limit_records(source, bounds.max_bytes):
+            is_growing_large = size <= SMALL_PAGE_BYTES < size + stored.size
+            size += stored.size
+            count = len(records) + 1
+            is_slice_full = count == FIRST_SLICE_RECORDS or count % SLICE_RECORDS == 0
+            if is_growing_large or is_slice_full or type(stored) is ChunkedRecord:
+                yield size
+            record = stored.load()
             records.append(record)
             # A record above the page size is a single append that fills the page, so its count does not matter.
-            if counter is not None and len(record.body) <= bounds.max_bytes:
+            if counter is not None and record.size <= bounds.max_bytes:
                 records[-1] = yield from counter.take(record)
                 if counter.remaining <= 0:
                     break
             append_count += len(record.boundaries) + 1
             if append_count >= MAX_PAGE_APPENDS:
                 break
-            if len(records) == FIRST_SLICE_RECORDS or len(records) % SLICE_RECORDS == 0:
-                yield
         page = self._make_page(ref, meta, start, records, bounds.end)
-        page.after_cr, page.compacted_upto, page.at_start = after_cr, compacted_upto, bounds.at_start
+        page.after_cr = bool(records) and records[0].body[:1] == b"\n" and self._follows_cr(ref, meta, start)
+        page.compacted_upto, page.at_start = read.compacted_upto(self._view, ref, meta), bounds.at_start
         return page
 
     def _make_page(
@@ -587,11 +578,8 @@ class LocalStreamService:
         """Return whether this is a text stream whose byte before ``at`` is a carriage return on this shard."""
         if at.position <= max(meta.head, meta.remote_upto) or not _is_text(meta):
             return False
-        return next(read.records(self._view, ref, meta, at.position - 1)).body[:1] == b"\r"
-
-
-def _nearest_retained(meta: StreamMeta, at: BytePosition) -> Offset:
-    return meta.offset_at(min(max(at.position, meta.head), meta.tail))
+        record = next(read.records(self._view, ref, meta, at.position - 1))
+        return record.between(record.start, record.start + 1).load().body == b"\r"
 
 
 def _reject_start(meta: StreamMeta, status: read.OffsetStatus) -> BadOffset | OffsetGone | None:
@@ -608,9 +596,3 @@ def _is_text(meta: StreamMeta) -> bool:
 def _may_follow_inherited_cr(meta: StreamMeta, position: int, first: Record) -> bool:
     """Return whether a text page at byte ``position`` starts with LF, and the byte before it is on another shard."""
     return meta.head < position <= meta.remote_upto and first.body[:1] == b"\n" and _is_text(meta)
-
-
-def _retrieve_exception(build: asyncio.Future[Page]) -> None:
-    """Mark the build's exception as retrieved, because a build started by ``read_nowait`` may never be awaited."""
-    if not build.cancelled():
-        build.exception()

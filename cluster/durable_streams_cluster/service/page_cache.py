@@ -6,6 +6,7 @@ import msgspec
 
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.streams.metadata import StreamRef
+from durable_streams_cluster.streams.view import estimate_memory
 
 
 class PageBounds(msgspec.Struct, frozen=True, gc=False):
@@ -46,9 +47,9 @@ class PageCache:
 
     def put(self, key: PageKey, page: Page) -> None:
         """Cache a page, evicting the oldest ones. Skip a page that would take more than half of the cache."""
-        # Count the page four times. It also holds its encoded forms (SSE, base64), which take about twice its size,
-        # and its compressed forms, which take at most its size.
-        memory_bytes = 4 * page.size + 512
+        # A page also holds its encoded forms (SSE, base64), which take about twice its size, and its compressed forms,
+        # which take at most its size.
+        memory_bytes = estimate_memory(page.records) + 3 * page.size + 512
         if memory_bytes > self._max_bytes // 2:
             return
         if key in self._pages:

@@ -35,8 +35,8 @@ class OperationAborted(ClusterError):
     retryable = True
 
 
-def is_stored_data_unchanged(view: StreamReader, ref: StreamRef, meta: StreamMeta) -> bool:
-    """Return whether the store still has all records that ``meta`` describes.
+def is_stored_data_unchanged(view: StreamReader, ref: StreamRef, meta: StreamMeta, start: int = 0) -> bool:
+    """Return whether the store still has all records that ``meta`` describes, from byte position ``start`` on.
 
     Call this function after every ``await``, because trimming, compaction or deletion may have removed records in the
     meantime. Forks of the stream do not prevent that: they protect only the records that they inherit.
@@ -45,11 +45,12 @@ def is_stored_data_unchanged(view: StreamReader, ref: StreamRef, meta: StreamMet
     return (
         current is not None
         and not current.deleted
-        and (current.head, current.compacted_prefix) == (meta.head, meta.compacted_prefix)
+        and current.head <= max(meta.head, start)
+        and current.compacted_prefix == meta.compacted_prefix
     )
 
 
-async def run_slices(slices: Generator[None, None, T], is_valid: Callable[[], bool]) -> T | None:
+async def run_slices(slices: Generator[object, None, T], is_valid: Callable[[], bool]) -> T | None:
     """Run ``slices`` and let other tasks run between them.
 
     Args:
@@ -133,8 +134,8 @@ async def scan_appends(
             raise OperationAborted("stream was deleted, trimmed or compacted")
         size, batch = 0, list[Record]()
         for record in read.records(view, ref, meta, start):
-            batch.append(record)
-            size += len(record.body)
+            batch.append(record.load())
+            size += record.size
             start = record.end
             if size >= READ_BATCH_BYTES or start >= upto:
                 break

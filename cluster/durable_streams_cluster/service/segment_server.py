@@ -17,7 +17,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.scan import run_slices
 from durable_streams_cluster.streams import forks, read, retention, seek
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
-from durable_streams_cluster.streams.view import Record, limit_records
+from durable_streams_cluster.streams.view import ChunkedRecord, Record, limit_records
 
 SLICE_RECORDS = 250
 """Number of records that a query reads before it yields to the event loop; about two milliseconds of work."""
@@ -26,7 +26,10 @@ MAX_RUNNING = 2
 
 
 class ReadRecords(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Read from byte ``start`` to ``end``, or until a limit is reached. The first append is always included."""
+    """Read from byte ``start`` to ``end``, or until a limit is reached.
+
+    If the first append exceeds ``max_bytes``, the answer has no records, and its ``size`` is that of the append.
+    """
 
     start: int
     end: int
@@ -175,11 +178,13 @@ class SegmentServer:
         records: list[Record] = []
         position, count, size = request.start, 0, 0
         for record in limit_records(read.records(self._view, ref, meta, position, request.end), request.max_bytes):
-            records.append(record)
-            position, count, size = record.end, count + len(record.boundaries) + 1, size + len(record.body)
+            if record.size > request.max_bytes:
+                return Answer(position, size=record.size)
+            records.append(record.load())
+            position, count, size = record.end, count + len(record.boundaries) + 1, size + record.size
             if count >= request.max_appends:
                 break
-            if len(records) % SLICE_RECORDS == 0:
+            if type(record) is ChunkedRecord or len(records) % SLICE_RECORDS == 0:
                 yield
         # Compaction may have removed all records between the last one and the end of the range.
         may_be_empty = position < request.end <= meta.own_start

@@ -5,7 +5,8 @@ command takes 0.1 µs to encode and 0.3 µs to decode. New fields must be added 
 tag or format raises ``CorruptData``, because a node must never skip data that it cannot apply.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from operator import lt
 from struct import Struct, pack, unpack_from
 from typing import TypeVar
 from zlib import crc32
@@ -14,6 +15,7 @@ import msgspec
 
 from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import Index, Term
+from durable_streams_cluster.common.limits import RECORD_CHUNK_BYTES
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership, entry_crc
 from durable_streams_cluster.streams.commands import Command, Create, Unpin
 from durable_streams_cluster.streams.metadata import StreamMeta
@@ -139,6 +141,10 @@ _RECORD_BYTE = bytes([_RECORD_FORMAT])
 _MULTI_RECORD = Struct(">BQQI")
 _MULTI_RECORD_FORMAT = 4
 _MULTI_RECORD_BYTE = bytes([_MULTI_RECORD_FORMAT])
+_CHUNKED_RECORD = Struct(">BQQI")
+_CHUNKED_RECORD_FORMAT = 5
+_CHUNKED_RECORD_BYTE = bytes([_CHUNKED_RECORD_FORMAT])
+_CHUNK_BYTE = bytes([6])
 
 
 def encode_record(cluster_ms: int, wall_ms: int, record: Record) -> bytes:
@@ -157,13 +163,47 @@ def encode_record(cluster_ms: int, wall_ms: int, record: Record) -> bytes:
     )
 
 
+def encode_chunked_record(cluster_ms: int, wall_ms: int, record: Record) -> bytes:
+    """Encode a record without its body, which ``encode_chunks`` encodes.
+
+    The layout is the format byte, the cluster time and the wall time (both u64), the size of the body, and the offset
+    of each boundary between appends (all u32).
+    """
+    header = _CHUNKED_RECORD.pack(_CHUNKED_RECORD_FORMAT, cluster_ms, wall_ms, len(record.body))
+    return header + pack(f">{len(record.boundaries)}I", *record.boundaries)
+
+
+def is_chunked_record(value: bytes) -> bool:
+    """Return whether a record's body is stored in chunks."""
+    return value[:1] == _CHUNKED_RECORD_BYTE
+
+
+def chunk_bytes(body_bytes: int) -> int:
+    """Return the size of each chunk of a body but the last. The split is even, so that all chunks go to blob files."""
+    count = -(-body_bytes // RECORD_CHUNK_BYTES)
+    return -(-body_bytes // count)
+
+
+def encode_chunks(body: bytes) -> Iterator[bytes]:
+    """Encode the chunks of a record's body, each as the format byte and the data."""
+    size = chunk_bytes(len(body))
+    return (_CHUNK_BYTE + memoryview(body)[start : start + size] for start in range(0, len(body), size))
+
+
+def decode_chunk(value: bytes | None, size: int) -> memoryview:
+    """Return the ``size`` bytes of data in a chunk, or raise ``CorruptData``."""
+    if value is None or value[:1] != _CHUNK_BYTE or len(value) != 1 + size:
+        raise CorruptData("cannot decode record: a chunk of its body is missing or corrupt")
+    return memoryview(value)[1:]
+
+
 def record_times(value: bytes) -> tuple[int, int]:
     """Return the cluster time and the wall time of a record, in milliseconds.
 
     Raises:
         CorruptData: The format is unknown or the value is truncated.
     """
-    if len(value) < _RECORD.size or value[0] not in (_RECORD_FORMAT, _MULTI_RECORD_FORMAT):
+    if len(value) < _RECORD.size or value[0] not in (_RECORD_FORMAT, _MULTI_RECORD_FORMAT, _CHUNKED_RECORD_FORMAT):
         raise CorruptData(_UNKNOWN_RECORD_FORMAT)
     _, cluster_ms, wall_ms = _RECORD.unpack_from(value)
     return cluster_ms, wall_ms
@@ -179,23 +219,30 @@ def record_boundaries(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:
     """
     if value[:1] == _RECORD_BYTE and len(value) >= _RECORD.size:
         return end - (len(value) - _RECORD.size), ()
-    if value[:1] != _MULTI_RECORD_BYTE or len(value) < _MULTI_RECORD.size:
+    if is_chunked_record(value) and len(value) >= _CHUNKED_RECORD.size:
+        size = _CHUNKED_RECORD.unpack_from(value)[3]
+        count, excess_bytes = divmod(len(value) - _CHUNKED_RECORD.size, 4)
+        boundaries = unpack_from(f">{count}I", value, _CHUNKED_RECORD.size) if not excess_bytes else (0,)
+    elif value[:1] == _MULTI_RECORD_BYTE and len(value) >= _MULTI_RECORD.size:
+        count = _MULTI_RECORD.unpack_from(value)[3]
+        size = len(value) - _MULTI_RECORD.size - 4 * count
+        boundaries = unpack_from(f">{count}I", value, _MULTI_RECORD.size) if count and size >= 0 else (0,)
+    else:
         raise CorruptData(_UNKNOWN_RECORD_FORMAT)
-    count = _MULTI_RECORD.unpack_from(value)[3]
-    size = len(value) - _MULTI_RECORD.size - 4 * count
-    boundaries = unpack_from(f">{count}I", value, _MULTI_RECORD.size) if size >= 0 else (0,)
-    if not boundaries or boundaries[0] <= 0 or boundaries[-1] >= size or list(boundaries) != sorted(boundaries):
+    if not all(map(lt, (0, *boundaries), (*boundaries, size))):
         raise CorruptData("cannot decode record: invalid append boundaries")
     return end - size, boundaries
 
 
 def decode_record(end: int, value: bytes) -> Record:
-    """Decode the record that ends at position ``end``.
+    """Decode the record that ends at position ``end``. Its body must not be stored in chunks.
 
     Raises:
         CorruptData: The format is unknown or the value is corrupt.
     """
     start, boundaries = record_boundaries(end, value)
+    if value[0] == _CHUNKED_RECORD_FORMAT:
+        raise CorruptData("cannot decode record: its body is stored in chunks")
     return Record(end, value[len(value) - (end - start) :], boundaries)
 
 

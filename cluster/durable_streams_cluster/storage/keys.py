@@ -28,6 +28,7 @@ Column family DATA:
 ``S`` slot epoch id ``P`` producer    producer state (``codecs.encode_producer``)
 ``S`` slot epoch id ``Q`` upto fork   empty; index of the stream's forks, by ``ForkParent.pinned_upto`` and ID (u64)
 ``S`` slot epoch id ``R`` end:u64     record: consecutive appends up to position ``end`` (``codecs.encode_record``)
+``S`` slot epoch id ``R`` end n:u32   chunk ``n`` of the body of a large record (``codecs.encode_chunks``)
 ``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_usage``)
 ``T`` epoch:u32 slot id producer      empty; index of writer leases
 ``F`` epoch:u32 slot path             intent of a fork whose source is on another shard (``codecs.encode_intent``)
@@ -69,6 +70,7 @@ _STREAM = Struct(">cH4xIQ")
 _META = Struct(">cH4xIQc")
 _RECORD = Struct(">cH4xIQcQ")
 _FORK_POINT = Struct(">cH4xIQcQQ")
+_CHUNK = Struct(">cH4xIQcQI")
 _EXPIRY = Struct(">cQH4xIQ")
 _LEASE = Struct(">cIH4xQ")
 _SLOT = Struct(">cIH4x")
@@ -271,9 +273,19 @@ def record(slot: int, epoch: int, stream_id: int, end: int) -> bytes:
     return _RECORD.pack(b"S", slot, epoch, stream_id, b"R", end)
 
 
+def chunk(record_key: bytes, index: int) -> bytes:
+    """Return the key of a chunk. It sorts directly after its record, so every ``record_range`` covers both or none."""
+    return record_key + _U32.pack(index)
+
+
+def is_chunk(key: bytes) -> bool:
+    """Return whether a key in a ``record_range`` is that of a chunk."""
+    return len(key) == _CHUNK.size
+
+
 def record_end(key: bytes) -> int:
-    """Return the end position in a record key, or raise ``CorruptData``."""
-    return int(_unpack(_RECORD, key, "record key")[5])
+    """Return the record's end position in a record key or chunk key, or raise ``CorruptData``."""
+    return int(_unpack(_CHUNK if len(key) == _CHUNK.size else _RECORD, key, "record key")[5])
 
 
 def record_range(slot: int, epoch: int, stream_id: int, *, after: int, upto: int) -> tuple[bytes, bytes]:

@@ -3,11 +3,12 @@
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import islice, starmap
 from typing import NamedTuple, TypeVar
 
 from durable_streams_cluster.common.errors import CorruptData
-from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MIB
+from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
@@ -16,7 +17,14 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import ForkIntent, ForkPin, GroupState, Record, RecordTime
+from durable_streams_cluster.streams.view import (
+    ChunkedRecord,
+    ForkIntent,
+    ForkPin,
+    GroupState,
+    RecordTime,
+    StoredRecord,
+)
 from durable_streams_proto import slots
 
 MAX_CACHE_ENTRIES = 20_000
@@ -242,34 +250,55 @@ class StreamReader:
         pairs = self._kv.scan(_DATA, start, end)
         return [(keys.usage_owner(key), codecs.decode_usage(value)) for key, value in islice(pairs, limit)]
 
-    def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
+    def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[StoredRecord]:
         """Iterate over the records stored under ``ref`` (not inherited ones) that end after byte ``position``.
 
         The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
         """
-        # Start the scan here, so that it reads the state at the time of this call. The length of a compacted record can
-        # exceed its end position, so its start can be negative. A lower bound of 0 would cut such a record.
-        return self._decode_records(-keys.MAX_U64 if whole else position, self._scan_from(ref, position))
+        pairs = self._scan_from(ref, position)
+        while (pair := next(pairs, None)) is not None:
+            record = self._decode_record(ref, keys.record_end(pair[0]), pair[1])
+            yield record if whole or record.start >= position else record.between(position, record.end)
+            if type(record) is ChunkedRecord:  # Seek past the chunks, because the scan would read them.
+                pairs = self._scan_from(ref, record.end)
 
     def _scan_from(self, ref: StreamRef, position: int) -> Iterator[tuple[bytes, bytes]]:
         start = keys.record(ref.slot, self.epoch, ref.id, position + 1)
         return self._kv.scan(_DATA, start, keys.records_end(ref.slot, self.epoch, ref.id))
 
-    @staticmethod
-    def _decode_records(position: int, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[Record]:
-        for key, value in pairs:
-            record = codecs.decode_record(keys.record_end(key), value)
-            yield record if record.start >= position else record.between(position, record.end)
+    def _decode_record(self, ref: StreamRef, end: int, value: bytes) -> StoredRecord:
+        if not codecs.is_chunked_record(value):
+            return codecs.decode_record(end, value)
+        start, boundaries = codecs.record_boundaries(end, value)
+        return ChunkedRecord(start, end, boundaries, partial(self._read_chunks, ref, start, end))
 
-    def records_before(self, ref: StreamRef, position: int) -> Iterator[Record]:
+    def _read_chunks(self, ref: StreamRef, start: int, end: int, low: int, high: int) -> bytes:
+        """Return the bytes between the positions ``low`` and ``high`` of the record from ``start`` to ``end``."""
+        key, chunk_bytes = keys.record(ref.slot, self.epoch, ref.id, end), codecs.chunk_bytes(end - start)
+        parts = []
+        for index in range((low - start) // chunk_bytes, (high - 1 - start) // chunk_bytes + 1):
+            position = start + index * chunk_bytes
+            chunk = codecs.decode_chunk(self._kv.get(_DATA, keys.chunk(key, index)), min(chunk_bytes, end - position))
+            parts.append(chunk[max(0, low - position) : high - position])
+        return b"".join(parts)
+
+    def records_before(self, ref: StreamRef, position: int) -> Iterator[StoredRecord]:
         """Iterate backwards over the stream's own records, from the first that ends at or after byte ``position``.
 
         If there is no such record, start at the last one.
         """
-        upto = self._first_end(ref, position) or position
-        start, end = keys.record_range(ref.slot, self.epoch, ref.id, after=0, upto=upto)
-        pairs = self._kv.scan(_DATA, start, end, reverse=True)
-        return (codecs.decode_record(keys.record_end(key), value) for key, value in pairs)
+        pairs = self._scan_back_from(ref, self._first_end(ref, position) or position)
+        while (pair := next(pairs, None)) is not None:
+            end = keys.record_end(pair[0])
+            if keys.is_chunk(pair[0]):  # Seek past the other chunks, because the scan would read them.
+                pairs = self._scan_back_from(ref, end)
+            else:
+                yield self._decode_record(ref, end, pair[1])
+
+    def _scan_back_from(self, ref: StreamRef, position: int) -> Iterator[tuple[bytes, bytes]]:
+        """Scan backwards over the records that end at or before ``position``. Skip the chunks of one ending there."""
+        end = keys.chunk(keys.record(ref.slot, self.epoch, ref.id, position), 0)
+        return self._kv.scan(_DATA, keys.record(ref.slot, self.epoch, ref.id, 1), end, reverse=True)
 
     def record_time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
         """Return the extent and wall time of the stream's first own record that ends after byte ``position``."""
@@ -288,14 +317,8 @@ class StreamReader:
             return *codecs.record_boundaries(end, value), end, codecs.record_times(value)[0]
         return None
 
-    def _inner_boundaries(self, ref: StreamRef, position: int, next_end: int) -> tuple[int, ...]:
-        """Return the positions of the inner append boundaries of the record after ``position``.
-
-        The record ends at ``next_end``. A record that exceeds the size limit of a multi-command log entry must be a
-        single append, so it has no inner boundaries and is not read.
-        """
-        if next_end - position > MAX_ENTRY_BYTES:
-            return ()
+    def _inner_boundaries(self, ref: StreamRef, position: int) -> tuple[int, ...]:
+        """Return the positions of the inner append boundaries of the first record that ends after ``position``."""
         layout = self._record_layout(ref, position)
         return tuple(layout[0] + boundary for boundary in layout[1]) if layout is not None else ()
 
@@ -308,17 +331,15 @@ class StreamReader:
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
         """Return whether one of the stream's own appends ends exactly at ``position``."""
         end = self._first_end(ref, position)
-        return end is not None and (end == position or position in self._inner_boundaries(ref, position, end))
+        return end is not None and (end == position or position in self._inner_boundaries(ref, position))
 
     def last_end(self, ref: StreamRef, position: int) -> int | None:
         """Return the last end position of one of the stream's own appends at or before ``position``, or None."""
-        next_end = self._first_end(ref, position + 1)
-        ends = self._inner_boundaries(ref, position, next_end) if next_end is not None else ()
+        ends = self._inner_boundaries(ref, position)
         index = bisect_right(ends, position)
         if index:
             return ends[index - 1]
-        start, end = keys.record_range(ref.slot, self.epoch, ref.id, after=0, upto=position)
-        last = next(self._kv.scan(_DATA, start, end, reverse=True), None)
+        last = next(self._scan_back_from(ref, position), None)
         return keys.record_end(last[0]) if last is not None else None
 
     def end_and_time(self, ref: StreamRef, position: int) -> tuple[int, int] | None:

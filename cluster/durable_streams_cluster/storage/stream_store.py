@@ -13,7 +13,7 @@ from itertools import chain, islice
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.common.limits import KIB, MIB, RECORD_CHUNK_BYTES
 from durable_streams_cluster.raft import Membership
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Session
@@ -51,6 +51,7 @@ from durable_streams_cluster.streams.view import (
     PutUserMetadata,
     QueueUnpin,
     Record,
+    StoredRecord,
     Write,
 )
 
@@ -152,7 +153,7 @@ class StreamStore:
         """Return the storage usage of an owner."""
         return self._usages.get(owner) or self.committed.usage(owner)
 
-    def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
+    def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[StoredRecord]:
         """Iterate over the records stored under ``ref`` (not inherited ones) that end after byte ``position``.
 
         The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
@@ -191,7 +192,10 @@ class StreamStore:
                 ref, record = write.ref, write.record
                 self._records.setdefault(ref, []).append(record)
                 key = keys.record(ref.slot, self._epoch, ref.id, record.end)
-                batch.put(_DATA, key, codecs.encode_record(write.at, write.wall_ms, record))
+                if len(record.body) <= RECORD_CHUNK_BYTES // 2:
+                    batch.put(_DATA, key, codecs.encode_record(write.at, write.wall_ms, record))
+                else:
+                    _put_chunked_record(batch, key, write)
             elif type(write) is PutMeta:
                 owner = write.meta.owner
                 if owner is not None and write.added_bytes is not None:
@@ -341,6 +345,12 @@ class StreamStore:
         staged = self._records.get(ref)
         if staged is not None:
             self._records[ref] = [record for record in staged if not after < record.end <= upto]
+
+
+def _put_chunked_record(batch: WriteBatch, key: bytes, write: PutRecord) -> None:
+    batch.put(_DATA, key, codecs.encode_chunked_record(write.at, write.wall_ms, write.record))
+    for index, chunk in enumerate(codecs.encode_chunks(write.record.body)):
+        batch.put(_DATA, keys.chunk(key, index), chunk)
 
 
 def _put_or_delete(batch: WriteBatch, key: bytes, value: bytes | None) -> None:

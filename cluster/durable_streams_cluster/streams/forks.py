@@ -45,6 +45,7 @@ from durable_streams_cluster.streams.view import (
     QueueUnpin,
     StreamView,
     Write,
+    truncate_record,
 )
 
 OFFSET_FIELD = "Stream-Fork-Offset"
@@ -124,11 +125,11 @@ def find_fork_point(
         return ResolvedFork(ref.id, start, end)
     record = next(read.records(view, ref, source, start))
     # Search only the next append, not the others that share its record.
-    body = record.appends[0]
+    append = truncate_record(record, 0)
     if source.is_json:
-        size = yield from _find_message_end(body, sub_offset, scans.marks(ref, start))
+        size = yield from _find_message_end(append.load().body, sub_offset, scans.marks(ref, start))
     else:
-        size = sub_offset if sub_offset <= len(body) else PAST_END
+        size = sub_offset if sub_offset <= append.size else PAST_END
     return ResolvedFork(ref.id, size) if size < 0 else ResolvedFork(ref.id, start + size, record.end)
 
 

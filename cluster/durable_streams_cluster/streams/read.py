@@ -12,7 +12,7 @@ import msgspec
 from durable_streams_cluster.streams import compaction
 from durable_streams_cluster.streams.metadata import CompactedPrefix, InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
-from durable_streams_cluster.streams.view import Record, StreamView
+from durable_streams_cluster.streams.view import StoredRecord, StreamView
 
 
 class Segment(msgspec.Struct, frozen=True):
@@ -162,22 +162,20 @@ def _compacted_extent(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tup
     return 0, 0
 
 
-def records(view: StreamView, ref: StreamRef, meta: StreamMeta, start: int, end: int | None = None) -> Iterator[Record]:
+def records(
+    view: StreamView, ref: StreamRef, meta: StreamMeta, start: int, end: int | None = None
+) -> Iterator[StoredRecord]:
     """Yield the stream's records from byte ``start`` to ``end`` or the tail, cutting them at fork points.
 
-    Both positions must be append boundaries.
+    Both positions must be append boundaries. Only one segment is open at a time, so the records are not a snapshot. A
+    caller that pauses must check that the store still has them (``service.scan``) before it continues or loads one.
     """
     end = meta.tail if end is None else end
-    # Open every range before yielding the first record. A caller that pauses between records then still reads a
-    # consistent snapshot, even if the stream is dropped in the meantime.
-    parts = [segment for segment in segments(view, ref, meta) if segment.hi > start and segment.lo < end]
-    opened = [
-        (segment, view.records_after(segment.ref, max(segment.lo, start), whole=segment.compacted_prefix is not None))
-        for segment in parts
-    ]
-    for segment, stored_records in opened:
-        high = min(segment.hi, end)
-        for record in stored_records:
+    for segment in segments(view, ref, meta):
+        if segment.hi <= start or end <= segment.lo:
+            continue
+        low, high = max(segment.lo, start), min(segment.hi, end)
+        for record in view.records_after(segment.ref, low, whole=segment.compacted_prefix is not None):
             if record.end >= high:
                 # A compacted record lies entirely at its end position, so it is never cut at ``end``.
                 if segment.compacted_prefix is None or min(record.end, segment.hi) <= end:

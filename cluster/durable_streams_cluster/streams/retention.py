@@ -109,8 +109,8 @@ def trim_position_by_age(
 
     Appends are in time order, so this is an exponential search followed by a binary search. It needs very few lookups
     when there is little to trim, and a logarithmic number otherwise. The generator yields after each lookup, because a
-    lookup reads a whole append, which takes about ten milliseconds for 16 MiB. The caller must not resume it if the
-    stream has been trimmed or deleted in the meantime.
+    lookup may read from the disk. The caller must not resume it if the stream has been trimmed or deleted in the
+    meantime.
     """
     low, high, stride = meta.head, meta.tail, 0
     while low < high:

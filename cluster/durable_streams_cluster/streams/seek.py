@@ -8,10 +8,10 @@ before ``StreamMeta.remote_upto``.
 from collections.abc import Generator, Iterator, Sequence
 from typing import NamedTuple
 
-from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.common.limits import KIB, RECORD_CHUNK_BYTES
 from durable_streams_cluster.streams import json_mode, read
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
-from durable_streams_cluster.streams.view import Record, RecordTime, SeekView
+from durable_streams_cluster.streams.view import ChunkedRecord, Record, RecordTime, SeekView, StoredRecord
 
 SLICE_COST = 2_048 * KIB
 """The work between two yields. The unit of all costs is the work of reading one byte from the store."""
@@ -31,30 +31,41 @@ class MessageCounter:
         self._is_json = is_json
         self._cost = 0
 
-    def count(self, append: bytes) -> Iterator[None]:
-        """Count the messages of one append, and yield after each slice of work."""
+    def count(self, append: StoredRecord) -> Iterator[None]:
+        """Count the messages of one append, and yield after each slice of work. Load it only if necessary."""
+        if type(append) is ChunkedRecord:
+            self._cost += max(append.size, RECORD_CHUNK_BYTES)
         if self._cost >= SLICE_COST:
             self._cost = 0
             yield
-        if not self._is_json or self.remaining == 1 or b"," not in append:
+        body = append.load().body if self._is_json and self.remaining != 1 else b""
+        if b"," not in body:
             self.remaining -= 1
-            self._cost += _APPEND_COST + len(append)
+            self._cost += _APPEND_COST + append.size
             return
-        self._cost += _APPEND_COST + _JSON_BYTE_COST * len(append)
-        for batch in json_mode.iter_message_batches(append):
+        self._cost += _APPEND_COST + _JSON_BYTE_COST * len(body)
+        for batch in json_mode.iter_message_batches(body):
             self.remaining -= len(batch)
             if self.remaining <= 0:
                 return
-            if len(append) > json_mode.BATCH_BYTES:
+            if len(body) > json_mode.BATCH_BYTES:
                 yield
 
     def take(self, record: Record) -> Generator[None, None, Record]:
         """Count the record's appends, and return the record up to the append that reaches the count."""
-        for end, append in zip(record.ends, record.appends, strict=True):
+        for append in _split(record):
             yield from self.count(append)
             if self.remaining <= 0:
-                return record.between(record.start, end)
+                return record.between(record.start, append.end)
         return record
+
+
+def _split(record: StoredRecord) -> Sequence[StoredRecord]:
+    """Return a record for each append. A record of several appends is loaded; it has at most ``MAX_ENTRY_BYTES``."""
+    if not record.boundaries:
+        return (record,)
+    loaded = record.load()
+    return list(map(Record, loaded.ends, loaded.appends))
 
 
 class CountResult(NamedTuple):
@@ -78,22 +89,22 @@ def find_by_count(
     if not count:
         return CountResult(end, 0, size)
     counter = MessageCounter(count, is_json=meta.is_json)
-    for append_end, append, is_compacted in _appends_before(view, ref, meta, end):
-        if size and (counter.remaining <= 0 or size + len(append) > max_bytes):
-            return CountResult(append_end, counter.remaining, size)
-        size += len(append)
+    for append, is_compacted in _appends_before(view, ref, meta, end):
+        if size and (counter.remaining <= 0 or size + append.size > max_bytes):
+            return CountResult(append.end, counter.remaining, size)
+        size += append.size
         if size < max_bytes:
             yield from counter.count(append)
         else:  # No other append fits, and counting the messages of a huge one takes seconds.
             counter.remaining = 0
         # A compacted append is shorter than its range, so only the end of the previous one tells where it starts.
         if counter.remaining <= 0 and not is_compacted:
-            return CountResult(append_end - len(append), counter.remaining, size)
+            return CountResult(append.start, counter.remaining, size)
     return CountResult(meta.head, counter.remaining, size)
 
 
-def _appends_before(view: SeekView, ref: StreamRef, meta: StreamMeta, end: int) -> Iterator[tuple[int, bytes, bool]]:
-    """Yield the retained appends up to byte ``end``, newest first, as ``(end, body, is in a compacted prefix)``."""
+def _appends_before(view: SeekView, ref: StreamRef, meta: StreamMeta, end: int) -> Iterator[tuple[StoredRecord, bool]]:
+    """Yield the retained appends up to byte ``end``, newest first, as ``(append, is in a compacted prefix)``."""
     for segment in reversed(read.segments(view, ref, meta)):
         low, high = max(segment.lo, meta.head), min(segment.hi, end)
         if low >= high:
@@ -103,11 +114,10 @@ def _appends_before(view: SeekView, ref: StreamRef, meta: StreamMeta, end: int) 
                 if record.end <= low:
                     break
                 if record.end <= high:
-                    yield record.end, record.body, True
+                    yield record, True
                 continue
-            retained = record.between(low, high)
-            for append_end, append in zip(reversed(retained.ends), reversed(retained.appends), strict=True):
-                yield append_end, append, False
+            for append in reversed(_split(record.between(low, high))):
+                yield append, False
             if record.start <= low:
                 break  # Another step would make the store skip over the tombstones of the trimmed records.
 

@@ -5,7 +5,7 @@ and those of a compacted prefix (see ``compaction``).
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from typing import NamedTuple, Protocol
 
@@ -19,6 +19,9 @@ from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import EMPTY, UserMetadata
 from durable_streams_proto.slots import DIRECTORY_SLOT, MAX_SHARDS, SlotRange
+
+_RECORD_OVERHEAD_BYTES = 160
+_BOUNDARY_BYTES = 40
 
 
 class BackupHold(msgspec.Struct, frozen=True, array_like=True):
@@ -116,6 +119,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.end - len(self.body)
 
     @property
+    def size(self) -> int:
+        """The size of the body in bytes."""
+        return len(self.body)
+
+    @property
     def appends(self) -> list[bytes]:
         """The body of each append."""
         if not self.boundaries:
@@ -140,30 +148,73 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if low <= start and self.end <= high:
             return self
         first, last = max(0, low - start), min(high, self.end) - start
-        boundaries = self.boundaries[bisect_right(self.boundaries, first) : bisect_left(self.boundaries, last)]
-        return Record(
-            start + last,
-            self.body[first:last],
-            tuple(boundary - first for boundary in boundaries) if first else boundaries,
-        )
+        return Record(start + last, self.body[first:last], _cut_boundaries(self.boundaries, first, last))
 
-    def truncate(self, max_bytes: int) -> "Record":
-        """Return the leading appends that fit into ``max_bytes``, but at least one."""
-        if len(self.body) <= max_bytes or not self.boundaries:
-            return self
-        count = bisect_right(self.boundaries, max_bytes)
-        return self.between(self.start, self.start + self.boundaries[max(0, count - 1)])
+    def load(self) -> "Record":
+        """Return this record, which is already in memory."""
+        return self
 
 
-def limit_records(records: Iterable[Record], max_bytes: int) -> Iterator[Record]:
+class ChunkedRecord(msgspec.Struct, frozen=True):
+    """A large record, or a part of it, whose body stays in the store until ``load`` is called."""
+
+    start: int
+    end: int
+    boundaries: tuple[int, ...]
+    """As in ``Record``."""
+    read_body: Callable[[int, int], bytes]
+    """Reads the body between two byte positions from the store."""
+
+    @property
+    def size(self) -> int:
+        """The size of the body in bytes."""
+        return self.end - self.start
+
+    def between(self, low: int, high: int) -> "ChunkedRecord":
+        """Return the part of the record between the byte positions ``low`` and ``high``."""
+        low, high = max(low, self.start), min(high, self.end)
+        boundaries = _cut_boundaries(self.boundaries, low - self.start, high - self.start)
+        return ChunkedRecord(low, high, boundaries, self.read_body)
+
+    def load(self) -> Record:
+        """Read the chunks that hold this part of the record. The store must still have the record."""
+        return Record(self.end, self.read_body(self.start, self.end), self.boundaries)
+
+
+StoredRecord = Record | ChunkedRecord
+"""A record as a view returns it. Cut it to the part that is needed, and then call ``load``."""
+
+
+def _cut_boundaries(boundaries: tuple[int, ...], first: int, last: int) -> tuple[int, ...]:
+    """Return the boundaries of the part of a body between the indexes ``first`` and ``last``."""
+    inner = boundaries[bisect_right(boundaries, first) : bisect_left(boundaries, last)]
+    return tuple(boundary - first for boundary in inner) if first else inner
+
+
+def estimate_memory(records: Iterable[Record]) -> int:
+    """Return the memory that the records take, in bytes. With tiny appends, that is a multiple of their size."""
+    return sum(
+        _RECORD_OVERHEAD_BYTES + len(record.body) + _BOUNDARY_BYTES * len(record.boundaries) for record in records
+    )
+
+
+def truncate_record(record: StoredRecord, max_bytes: int) -> StoredRecord:
+    """Return the record's leading appends that fit into ``max_bytes``, but at least one."""
+    if not record.boundaries or record.size <= max_bytes:
+        return record
+    count = bisect_right(record.boundaries, max_bytes)
+    return record.between(record.start, record.start + record.boundaries[max(0, count - 1)])
+
+
+def limit_records(records: Iterable[StoredRecord], max_bytes: int) -> Iterator[StoredRecord]:
     """Yield records up to a total of ``max_bytes``, cut at an append boundary. The first append is always included."""
     remaining = max_bytes
     for index, record in enumerate(records):
-        truncated = record.truncate(remaining)
-        if index and len(truncated.body) > remaining:
+        truncated = truncate_record(record, remaining)
+        remaining -= truncated.size
+        if index and remaining < 0:
             return
         yield truncated
-        remaining -= len(truncated.body)
         if truncated is not record or remaining <= 0:
             return
 
@@ -219,8 +270,8 @@ class StreamView(Protocol):
         """Return the storage usage of an owner."""
         ...
 
-    def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[Record]:
-        """Iterate over a snapshot of the stream's own records that end after byte ``position``, in order.
+    def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[StoredRecord]:
+        """Iterate over the stream's own records that end after byte ``position``, in order.
 
         The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
         """
@@ -260,7 +311,7 @@ class RecordTime(NamedTuple):
 class SeekView(StreamView, Protocol):
     """A view of the committed streams, with the additional lookups that ``seek`` needs."""
 
-    def records_before(self, ref: StreamRef, position: int) -> Iterator[Record]:
+    def records_before(self, ref: StreamRef, position: int) -> Iterator[StoredRecord]:
         """Iterate backwards over the stream's own records, from the first that ends at or after byte ``position``.
 
         If there is no such record, start at the last one.

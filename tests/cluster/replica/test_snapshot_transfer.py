@@ -109,7 +109,7 @@ def test_snapshot_is_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert_converged(cluster)
 
 
-def test_only_one_oversized_chunk_is_in_flight() -> None:
+def test_large_appends_stay_within_the_window() -> None:
     """Regression test: four large chunks overflowed a slow network's queue, so every attempt failed after the third."""
     cluster = make_lagging_cluster()
     for _ in range(6):
@@ -125,7 +125,7 @@ def test_only_one_oversized_chunk_is_in_flight() -> None:
     cluster.message_filter = drop_acks
     cluster.partitioned.clear()
     cluster.tick(5)
-    assert 2 * MIB < in_flight <= 2 * MIB + snapshots.WINDOW_BYTES
+    assert 0 < in_flight <= snapshots.WINDOW_BYTES + snapshots.CHUNK_BYTES
     cluster.message_filter = lambda *_: True
     cluster.leader.replica.report_unreachable(cluster.nodes["n3"].replica.identity.node)
     cluster.tick(40)

@@ -23,6 +23,7 @@ from durable_streams_cluster.api.interface import (
 )
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
+from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.features.state.routes import StateView
 from durable_streams_cluster.http_api.requests import decode_read
@@ -361,7 +362,7 @@ async def test_read_starts_over_if_fork_changes_during_query(change: str, monkey
 
 
 async def test_rejects_read_while_other_pages_hold_too_much_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inherited, "MAX_LOADED_BYTES", 1)
+    monkeypatch.setattr(local, "INHERITED_BUDGET_DIVISOR", Limits().memory_budget)
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"a"]), (1, []))
         streams = deployment.shards[1].local

@@ -16,6 +16,7 @@ from durable_streams_cluster.streams import seek
 from durable_streams_cluster.streams.commands import Append, Compact, CompactedRecord, Delete, Fork, Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound
+from durable_streams_cluster.streams.view import Record
 from tests.support.records import end_positions
 from tests.support.virtual_time_node import World, append, create, start_node
 
@@ -205,7 +206,8 @@ async def test_long_search_restarts_if_records_are_removed(monkeypatch: pytest.M
 
 def test_counting_yields_within_a_large_json_append() -> None:
     counter = seek.MessageCounter(10, is_json=True)
-    assert len(list(counter.count(b"[%b0],1" % (b"0," * 500_000)))) >= 10
+    body = b"[%b0],1" % (b"0," * 500_000)
+    assert len(list(counter.count(Record(len(body), body)))) >= 10
     assert counter.remaining == 8
 
 

@@ -167,6 +167,12 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
         codecs.encode_record(1_234, 5_678, Record(9, b"onetwo", (3,))),
         lambda value: codecs.decode_record(9, value),
     ),
+    "chunked record": (
+        (3, (3,)),
+        codecs.encode_chunked_record(1_234, 5_678, Record(9, b"onetwo", (3,))),
+        lambda value: codecs.record_boundaries(9, value),
+    ),
+    "chunk": (b"body", next(codecs.encode_chunks(b"body")), lambda value: codecs.decode_chunk(value, 4)),
     "usage": (OwnerUsage(3, 1_234), codecs.encode_usage(OwnerUsage(3, 1_234)), codecs.decode_usage),
     "intent": (ForkIntent(PIN, 900), codecs.encode_intent(ForkIntent(PIN, 900)), codecs.decode_intent),
     "pin": (STORED_PIN, codecs.encode_pin(STORED_PIN), codecs.decode_pin),
@@ -192,6 +198,8 @@ GOLDEN = {
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
     "record": "0300000000000004d2000000000000162e626f6479",
     "records": "0400000000000004d2000000000000162e00000001000000036f6e6574776f",
+    "chunked record": "0500000000000004d2000000000000162e0000000600000003",
+    "chunk": "06626f6479",
     "usage": "019203cd04d2",
     "membership": "01929295a26e3107a6686f73743a31c3c295a26e3208a0c2c39109",
     "command 0 Create": (
@@ -308,7 +316,7 @@ def test_random_bytes_decode_or_raise_corrupt_data(name: str, noise: bytes, with
 
 
 @pytest.mark.parametrize("name", STORED)
-@pytest.mark.parametrize("first", [b"", b"\x00", b"\x02", b"\x05", b"\xff"])
+@pytest.mark.parametrize("first", [b"", b"\x00", b"\x02", b"\x07", b"\xff"])
 def test_rejects_unknown_format(name: str, first: bytes) -> None:
     _, stored, decode = STORED[name]
     with pytest.raises(CorruptData):

@@ -1,11 +1,14 @@
 """Stream storage on a ``Kv``: isolation of staged and committed state, caching, and complete deletion."""
 
 from collections.abc import Iterator
+from random import Random
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.limits import RECORD_CHUNK_BYTES
 from durable_streams_cluster.storage import keys, stream_reader, stream_store
 from durable_streams_cluster.storage.kv import ColumnFamily, Delete, DeleteRange, Put, ReclaimHint, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
@@ -225,6 +228,42 @@ def test_history_and_trim_of_multi_append_record() -> None:
     harness.stage(DropRecords(REF, 6, 8))
     harness.commit(4)
     assert list(reader.records_after(REF, 0)) == [Record(9, b"g")]
+
+
+def harness_with_chunked_records() -> tuple[StoreHarness, list[Record]]:
+    """Return a store with small and chunked records next to each other, and those records."""
+    harness, records, end = StoreHarness(), list[Record](), 0
+    for size, boundaries in ((3 * RECORD_CHUNK_BYTES + 1, ()), (2 * RECORD_CHUNK_BYTES, (1, 300_000)), (2, ())) * 2:
+        end += size
+        records.append(Record(end, Random(end).randbytes(size), boundaries))
+    harness.stage(*(PutRecord(REF, record, 5, 6) for record in records))
+    harness.commit()
+    return harness, records
+
+
+def test_chunked_records_read_like_others() -> None:
+    harness, records = harness_with_chunked_records()
+    reader = harness.store.committed
+    assert [record.load() for record in reader.records_after(REF, 0)] == records
+    assert [record.load() for record in reader.records_before(REF, records[-1].end)] == records[::-1]
+    for record in records:
+        assert reader.record_time_after(REF, record.start) == (record.end, record.size, 6)
+        assert all(reader.record_ends_at(REF, end) and reader.last_end(REF, end) == end for end in record.ends)
+        assert reader.last_end(REF, record.end - 1) == [record.start or None, *record.ends][-2]
+        for low, high in ((0, 1), (1, record.size), (record.size // 2 - 1, record.size // 2 + 1)):
+            part = next(reader.records_after(REF, record.start + low)).between(0, record.start + high)
+            assert part.load() == record.between(record.start + low, record.start + high)
+
+
+def test_chunks_are_dropped_with_their_record() -> None:
+    harness, records = harness_with_chunked_records()
+    dropped = next(harness.store.committed.records_after(REF, 0))
+    harness.stage(DropRecords(REF, 0, records[1].end - 1))
+    harness.commit(2)
+    assert [record.load() for record in harness.store.committed.records_after(REF, 0)] == records[1:]
+    assert {keys.record_end(key) for key in harness.data_keys() if key[:1] == b"S"} == {r.end for r in records[1:]}
+    with pytest.raises(CorruptData, match="chunk"):
+        dropped.load()
 
 
 def test_record_scan_ignores_later_writes() -> None:

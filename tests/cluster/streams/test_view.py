@@ -5,7 +5,7 @@ from itertools import accumulate
 from hypothesis import given
 from hypothesis import strategies as st
 
-from durable_streams_cluster.streams.view import Record, limit_records
+from durable_streams_cluster.streams.view import Record, limit_records, truncate_record
 from tests.support.records import merged_record, separate_records
 
 BODIES = st.lists(st.binary(min_size=1, max_size=5), min_size=1, max_size=8)
@@ -46,5 +46,5 @@ def test_size_limit_is_independent_of_batching(first: list[bytes], second: list[
 
 def test_uncut_record_is_not_copied() -> None:
     record = Record(9, b"onetwo", (3,))
-    assert record.between(3, 9) is record.between(0, 100) is record.truncate(6) is record
+    assert record.between(3, 9) is record.between(0, 100) is truncate_record(record, 6) is record
     assert list(limit_records([record], 6)) == [record]

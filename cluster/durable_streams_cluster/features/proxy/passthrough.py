@@ -136,12 +136,14 @@ class PassthroughApi:
                     page = await cursor.read(self._host.budget.page_bytes())
                     if not isinstance(page, Page):
                         raise ResponseAborted
-                    if page.records:
-                        self._metrics.read_bytes += page.size
-                        await send({"type": "http.response.body", "body": page.content, "more_body": True})
-                    if page.closed:
-                        break
                     cursor.advance(page)
+                    self._metrics.read_bytes += page.size
+                    bodies, is_closed = [page.content] if page.records else [], page.closed
+                    del page  # A stalled or idle client must hold only the copy in the transport.
+                    if bodies:
+                        await send({"type": "http.response.body", "body": bodies.pop(), "more_body": True})
+                    if is_closed:
+                        break
                     await cursor.wait(POLL_INTERVAL_S)
                     if cursor.is_cancelled:
                         raise ResponseAborted

@@ -119,3 +119,4 @@ class StateView:
             if page.up_to_date or (until is not None and page.next.position >= until.position):
                 return rows, page
             offset = page.next
+            del page  # The next read may wait for the memory of this page.

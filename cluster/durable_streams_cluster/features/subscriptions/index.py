@@ -380,11 +380,12 @@ class SubscriptionIndex:
             page = await self._streams.read(subscription.log_path, offset, linearizable=False)
             if not isinstance(page, Page):
                 return changes, offset  # The log was deleted. The deletion triggers its own notification.
-            for body in page.bodies:
+            bodies, offset, is_up_to_date = page.bodies, page.next, page.up_to_date
+            del page  # A paced owner must not keep the page budget from other readers.
+            for body in bodies:
                 await self._pacer.acquire(subscription.owner, 1 + len(body) // 1024)
                 changes += model.decode(body)
-            offset = page.next
-            if page.up_to_date:
+            if is_up_to_date:
                 return changes, offset
 
     async def matching_paths(self, pattern: Pattern, owner: str | None) -> AsyncIterator[str]:
