@@ -67,6 +67,7 @@ def healthy_series() -> list[dict[str, str]]:
             series("disk_free_bytes", constant(50e9), pod=pod),
             series("disk_reserve_bytes", constant(5e8), pod=pod),
             series("disk_writes_rejected", constant(0), pod=pod),
+            series("appends_rejected", constant(0), pod=pod),
             series("follower_disk_full", constant(0), pod=pod),
             series("wall_clock_untrusted", constant(0), pod=pod),
             series("storage_durable", constant(1), pod=pod),
@@ -123,7 +124,7 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     "DurableStreamsPeerRejected": faulty_series(series("peer_rejected_total", counter(1), pod="s-1", reason="cluster")),
     "DurableStreamsSlowDisk": faulty_series(*histogram("wal_sync_seconds", "s-1", slow=5)),
     "DurableStreamsDiskSpaceLow": faulty_series(series("disk_free_bytes", constant(1e9), pod="s-1")),
-    "DurableStreamsAppendsRejected": faulty_series(series("disk_writes_rejected", constant(1), pod="s-0")),
+    "DurableStreamsAppendsRejected": faulty_series(series("appends_rejected", constant(1), pod="s-0")),
     "DurableStreamsDiskFull": faulty_series(series("follower_disk_full", constant(1), pod="s-1")),
     "DurableStreamsHighErrorRate": faulty_series(series("http_requests_total", counter(900), pod="s-1", status="503")),
     "DurableStreamsOverloaded": faulty_series(series("http_requests_total", counter(5000), pod="s-1", status="429")),
@@ -213,7 +214,6 @@ def test_condition_fires_only_its_alert(tmp_path: Path, alert: str) -> None:
     """Another alert may fire only if it describes the same condition."""
     related = {
         "DurableStreamsQuorumLost": {"DurableStreamsNodeMissing"},
-        "DurableStreamsAppendsRejected": {"DurableStreamsDiskFull"},
     }.get(alert, set())
     quiet = dict.fromkeys(set(RULES) - related - {alert}, False)
     assert check_alerts(tmp_path, TRIGGERS[alert], {alert: True, **quiet}, "30m") == ""

@@ -38,8 +38,8 @@ exit codes: 0 success, 1 rejected, unreachable or outcome unknown, 2 usage error
 _STATUS = """\
 Show the leader and, for each member: readiness, term, first and last log index, committed and applied index, disk
 space, and LAG, the number of committed entries that the member is not known to have stored. The contacted node waits
-up to two seconds for the others. The exit code is 0 even if members are down. With several shards, it is 1 if a shard
-has no confirmed leader.
+up to two seconds for the others. The exit code is 1 if the cluster or one of its shards has no confirmed leader, or if
+a member rejects appends, for example because the leader's disk is full. Otherwise it is 0, even if members are down.
 """
 _MEMBERS = "List the voters and learners. A learner receives the log but does not count towards a quorum."
 _ADD = """\
@@ -210,11 +210,10 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
 async def _status(admin: Admin, shard: int | None, *, as_json: bool) -> str:
     response = await admin.status(shard=shard)
     text = admin_output.status_json(response) if as_json else admin_output.status_text(response)
-    shards = [each for each in response.shards or [response] if each.HasField("shard")]
-    if unavailable := [f"shard {each.shard}" for each in shards if not each.leader_confirmed]:
+    if failure := admin_output.status_failure(response):
         sys.stdout.write(text)
         sys.stdout.flush()
-        raise AdminError(f"no confirmed leader: {', '.join(unavailable)}. Next step: start the unreachable members")
+        raise AdminError(failure)
     return text
 
 

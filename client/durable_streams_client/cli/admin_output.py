@@ -24,7 +24,7 @@ _BUNDLE_NOTICE = (
 
 
 def status_text(response: StatusResponse) -> str:
-    """Return a header, a row for each member, and a note for each member that is unreachable or not ready."""
+    """Return a header, a row for each member, and a note for each problem of a member."""
     header = "NODE MEMBER ROLE STATE ADDRESS TERM FIRST LAST COMMITTED APPLIED LAG DISK VERSION"
     notes = []
     for group in _groups(response):
@@ -33,9 +33,26 @@ def status_text(response: StatusResponse) -> str:
             name = f"{row.member.node} of shard {group.shard}" if group.HasField("shard") else row.member.node
             if not row.reachable:
                 notes.append(f"{name} is unreachable: {row.error}")
+            if row.report.append_rejection:
+                notes.append(f"{name} is rejecting appends: {row.report.append_rejection}")
             notes += [f"{name} is not ready: {reason}" for reason in row.report.not_ready]
     table = _member_table(response, header.split(" "), _status_row)
     return _join_sections(*_status_summary(response), table, [*map(printable, notes)])
+
+
+def status_failure(response: StatusResponse) -> str | None:
+    """Return why appends fail, or None if every Raft group has a confirmed leader and admits appends."""
+
+    def describe(problem: str, groups: Sequence[StatusResponse], next_step: str) -> str:
+        shards = ", ".join(f"shard {group.shard}" for group in groups)
+        summary = f"{problem}: {shards}" if _is_sharded(response) else problem
+        return f"{summary}. Next step: {next_step}"
+
+    if leaderless := [group for group in _groups(response) if not group.leader_confirmed]:
+        return describe("no confirmed leader", leaderless, "start the unreachable members")
+    if rejecting := [group for group in _groups(response) if _is_rejecting_appends(group)]:
+        return describe("appends are rejected", rejecting, "remove the cause that the status reports")
+    return None
 
 
 def members_text(response: StatusResponse) -> str:
@@ -94,7 +111,13 @@ def _shard_row(shard: StatusResponse) -> Sequence[str]:
 def _shard_state(shard: StatusResponse) -> str:
     if not shard.leader_confirmed:
         return "unavailable"
+    if _is_rejecting_appends(shard):
+        return "rejecting appends"
     return "healthy" if all(_state(row) == "ready" for row in shard.members) else "degraded"
+
+
+def _is_rejecting_appends(group: StatusResponse) -> bool:
+    return any(row.report.append_rejection for row in group.members)
 
 
 def _count_reachable(group: StatusResponse) -> str:
@@ -167,6 +190,8 @@ def _state(row: MemberStatus) -> str:
         return "unreachable"
     if row.report.draining:
         return "draining"
+    if row.report.append_rejection:
+        return "rejecting appends"
     return "not ready" if row.report.not_ready else "ready"
 
 
@@ -260,6 +285,7 @@ def _status_fields(row: MemberStatus) -> dict[str, object]:
         "ready": not report.not_ready,
         "not_ready": list(report.not_ready),
         "draining": report.draining,
+        "append_rejection": report.append_rejection or None,
         "term": report.term,
         "first_index": report.first_index,
         "last_index": report.last_index,

@@ -108,6 +108,7 @@ class StatusReporter:
             disk_size_bytes=status.disk.size_bytes,
             not_ready=readiness.not_ready,
             draining=readiness.draining,
+            append_rejection=self._driver.admission.probe(),
             traffic=self._traffic(),
             streams=self._driver.replica.store.committed.group_state().streams,
             followers=[FollowerProgress(node=node, match_index=progress.match) for node, progress in followers.items()],

@@ -59,6 +59,7 @@ SHUTTING_DOWN: Final = "this node is shutting down and got no response from a le
 _MAYBE_STORED: Final = "timed out waiting for the leader or its disk; the write may or may not be stored"
 _OUTCOME_LOST: Final = "the outcome of the write is unknown because this node caught up from a snapshot"
 _RECOVERING: Final = "this shard must reach all other shards to finish its unsafe recovery; nothing was stored"
+_PROBE: Final = Append("probe", None, b"x", close=False, stream_seq=None, producer=None)
 _REJECTIONS: Final[Mapping[RejectReason, Callable[[], ClusterError]]] = {
     RejectReason.NOT_LEADER: lambda: Unavailable("no leader yet; nothing was stored"),
     RejectReason.OVERLOADED: lambda: Overloaded("the leader has too many writes in flight; nothing was stored"),
@@ -135,6 +136,17 @@ class Admission:
         self.pending_writes += 1
         self.admitted_writes += 1
         return admitted
+
+    def probe(self) -> str:
+        """Return why ``admit`` would reject the smallest append now, or an empty string if it would admit it."""
+        size = len(_PROBE.body)
+        try:
+            self.admit(_PROBE, size)
+        except ClusterError as error:
+            return str(error).replace("; nothing was stored", "")
+        self.release(size)
+        self.admitted_writes -= 1
+        return ""
 
     def admit_forwarded(self, command: Command, size: int) -> Command | RejectReason:
         """Return the command to log for a follower's command, or why it is rejected. Raises ``StorageError``."""

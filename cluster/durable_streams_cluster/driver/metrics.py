@@ -70,6 +70,8 @@ class DriverCollector:
         )
         proposals_help = "Writes that this node proposed to its own shard, including routed and internal ones."
         yield counter("proposals", proposals_help, driver.admission.admitted_writes)
+        rejected_help = "1 while this node's admission control rejects even the smallest append."
+        yield gauge("appends_rejected", rejected_help, bool(driver.admission.probe()))
         state = replica.store.committed.group_state()
         counts = {"user": state.streams, "internal": state.internal_streams}
         streams_help = "Streams on this replica. Internal ones hold Yjs documents, subscriptions and proxied responses."

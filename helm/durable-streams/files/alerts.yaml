@@ -114,14 +114,14 @@ groups:
             Appends will soon be rejected. Expand the volume, delete streams, or reduce retention (retain-bytes,
             retain-age or ttl in the prefixes setting).
       - alert: DurableStreamsAppendsRejected
-        expr: >-
-          durable_streams_disk_writes_rejected == 1
-          and on (namespace, job, pod, instance) durable_streams_raft_is_leader == 1
+        expr: durable_streams_appends_rejected == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Leader {{ or $labels.pod $labels.instance }} is rejecting appends because its disk is almost full."
-          description: Reads and deletes still work. Expand the volume or delete streams.
+          summary: "{{ or $labels.pod $labels.instance }} is rejecting appends."
+          description: >-
+            Run `durable-streams admin status` to find the cause. If disk space is low, reads and deletes still work:
+            expand the volumes or delete streams.
       - alert: DurableStreamsDiskFull
         expr: durable_streams_disk_writes_rejected == 1 or durable_streams_follower_disk_full == 1
         for: 5m

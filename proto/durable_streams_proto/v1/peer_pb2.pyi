@@ -329,6 +329,7 @@ class NodeStatusResponse(_message.Message):
     FOLLOWERS_FIELD_NUMBER: _builtins.int
     TRAFFIC_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
+    APPEND_REJECTION_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     instance_id: _builtins.int
     version: _builtins.str
@@ -349,6 +350,8 @@ class NodeStatusResponse(_message.Message):
     """Whether the node is shutting down."""
     streams: _builtins.int
     """The number of streams on this replica, without internal ones."""
+    append_rejection: _builtins.str
+    """Why the node rejects even the smallest append. Empty if it admits appends. Only the leader checks its disk space."""
     @_builtins.property
     def not_ready(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The failing checks of /readyz, with their explanations. Empty if the node is ready."""
@@ -379,10 +382,11 @@ class NodeStatusResponse(_message.Message):
         followers: _abc.Iterable[Global___FollowerProgress] | None = ...,
         traffic: Global___Traffic | None = ...,
         streams: _builtins.int = ...,
+        append_rejection: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,6 +50,33 @@ def test_usage_is_paginated_and_sorted_by_bytes(capsys: pytest.CaptureFixture[st
     assert "auth-file" in capsys.readouterr().out
 
 
+# --- Exit code of status
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_status_fails_while_appends_are_rejected(is_sharded: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    response = status()
+    response.members[0].report.append_rejection = "the disk is full"
+    if is_sharded:
+        response.shard = 1
+    with serve_nodes(FakeAdminNode(status_response=response)) as target:
+        assert run("status", "--target", target) == 1
+        out, err = capsys.readouterr()
+        assert "is rejecting appends: the disk is full" in out
+        assert "leader    rejecting appends" in out
+        assert f"appends are rejected{': shard 1' if is_sharded else ''}. Next step" in err
+        assert run("status", "-o", "json", "--target", target) == 1
+        assert json.loads(capsys.readouterr().out)["members"][0]["append_rejection"] == "the disk is full"
+
+
+def test_status_fails_without_a_confirmed_leader(capsys: pytest.CaptureFixture[str]) -> None:
+    with serve_nodes(FakeAdminNode(status_response=status(leader_confirmed=False))) as target:
+        assert run("status", "--target", target) == 1
+    out, err = capsys.readouterr()
+    assert "2 of 3 members reachable" in out
+    assert "no confirmed leader. Next step" in err
+
+
 # --- Target selection
 
 

@@ -95,6 +95,7 @@ def test_status_json() -> None:
         "role": "leader",
         "ready": True,
         "not_ready": [],
+        "append_rejection": None,
         "draining": False,
         "term": 7,
         "first_index": 100,

@@ -13,6 +13,7 @@ from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.replica.identity import ReplicaIdentity
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.storage.kv import SpaceReport
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse, Traffic
 from tests.support.virtual_time_node import SimulatedClock, create, new_driver, start_node
@@ -89,6 +90,16 @@ async def test_single_node_reports_own_status() -> None:
     assert (status.first_index, status.last_index, status.committed_index, status.applied_index) == (1, 2, 2, 2)
     assert (status.disk_free_bytes, status.disk_size_bytes) == (0, 0), "an in-memory node has no disk"
     assert (list(status.not_ready), status.draining) == (["disk: almost full"], True)
+
+
+async def test_reports_why_appends_are_rejected() -> None:
+    world = await start_node()
+    reporter = StatusReporter(
+        stored_identity=STORED_IDENTITY, driver=world.driver, readiness=lambda: READY, traffic=Traffic, rpc=None
+    )
+    assert not reporter.local_status().append_rejection
+    world.driver.space.record_measurement(SpaceReport(1, 1000, 100, 0, 1000))
+    assert reporter.local_status().append_rejection.startswith("not enough free disk space for this write. Reads")
 
 
 async def test_computes_lag_from_leader_of_highest_term() -> None:

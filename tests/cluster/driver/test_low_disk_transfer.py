@@ -123,11 +123,13 @@ async def test_rejects_appends_when_quorum_is_low_on_space(caplog: pytest.LogCap
         followers.disk_pressure = {FIRST_PEER: DiskPressure.HIGH}
         await asyncio.sleep(1)
         await driver.group.propose(append("s"), 1)
+        assert not driver.admission.probe()
         followers.disk_pressure = {FIRST_PEER: DiskPressure.HIGH, SECOND_PEER: DiskPressure.FULL}
         await asyncio.sleep(1)
         monitor.check()
         with pytest.raises(StorageFull):
             driver.group.propose(append("s"), 1)
+        assert "not enough free disk space" in driver.admission.probe()
         assert driver.admission.admit_forwarded(append("s"), 1) is RejectReason.FULL
         await driver.group.propose(create("s"), 1)
         await driver.group.propose(Delete("s"), 1)

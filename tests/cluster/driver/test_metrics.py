@@ -43,6 +43,14 @@ async def test_reports_disk_space(monkeypatch: pytest.MonkeyPatch) -> None:
     assert {name: samples[f"disk_{name}{{}}"] for name in disk} == disk
 
 
+async def test_reports_rejected_appends_without_counting_the_probe() -> None:
+    world = await start_node()
+    names = ("appends_rejected{}", "proposals_total{}", "proposals_pending{}", "inflight_bytes{}")
+    assert [scrape(world.metrics)[name] for name in names] == [0, 0, 0, 0]
+    world.driver.admission.is_stalled = True
+    assert [scrape(world.metrics)[name] for name in names] == [1, 0, 0, 0]
+
+
 async def test_leader_reports_follower_lag() -> None:
     driver, followers = await start_leader()
     metrics = Metrics()

@@ -169,6 +169,15 @@ def test_shows_markup_from_members_as_text(console: Console, open_deployment: De
     expect(page.get_by_role("cell").filter(has_text=HOSTILE)).to_have_count(3)
 
 
+def test_shows_why_appends_are_rejected(console: Console, open_deployment: Deployment) -> None:
+    status = open_deployment.http.get(STATUS).json()
+    status["nodes"][0].update(appendRejection="the disk is full")
+    replace_status(console.page, status)
+    page = console.open(open_deployment, "#/cluster")
+    expect(health(page)).to_have_text("Rejecting appends")
+    expect(member_row(page, status["nodes"][0]["node"])).to_contain_text("the disk is full")
+
+
 def test_single_node_offers_no_transfer(console: Console, empty_deployment: Deployment) -> None:
     page = console.open(empty_deployment, "#/cluster")
     expect(health(page)).to_have_text("Healthy")

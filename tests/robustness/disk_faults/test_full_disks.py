@@ -11,6 +11,7 @@ import httpx
 import pytest
 
 from durable_streams_client import Client
+from durable_streams_client.admin.client import Admin
 from durable_streams_cluster.common.limits import MIB, DiskPlan, Limits
 from durable_streams_cluster.storage.ballast import stat_disk
 from tests.cluster.cli.test_admin import admin
@@ -195,16 +196,16 @@ def test_shared_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) ->
             return all(response.status_code == 507 for response in responses)
 
         wait_until(all_reject_append, "appends were never rejected")
-        term_before = json.loads(admin(cluster.targets, "status", "-o", "json"))["term"]
+        term_before = asyncio.run(Admin(cluster.targets).status()).term
         for _ in range(10):
             all_reject_append()
             for stream in streams:
                 with httpx.stream("GET", stream, timeout=60) as response:
                     assert response.status_code == 200
                 assert httpx.head(stream).headers["stream-next-offset"].endswith(f"{stored * LARGE_APPEND_BYTES:016d}")
-        status = json.loads(admin(cluster.targets, "status", "-o", "json"))
-        assert status["term"] == term_before, "leadership moved although no node has free space"
-        assert all(row["reachable"] for row in status["members"])
+        status = asyncio.run(Admin(cluster.targets).status())
+        assert status.term == term_before, "leadership moved although no node has free space"
+        assert all(row.reachable for row in status.members)
         httpx.delete(streams[1]).raise_for_status()
 
         def accepts_writes() -> bool:

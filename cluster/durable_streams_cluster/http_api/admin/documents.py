@@ -105,6 +105,7 @@ def _describe_node(shard: int, row: MemberStatus) -> Json:
         **(reported if row.reachable else dict.fromkeys(reported)),
         "notReady": list(report.not_ready),
         "draining": report.draining,
+        "appendRejection": report.append_rejection or None,
         "traffic": _describe_traffic(report.traffic) if report.HasField("traffic") else None,
     }
 

@@ -73,6 +73,7 @@ _NODE = record(
         "diskSizeBytes": explain(nullable(integer()), "0 for an in-memory node."),
         "notReady": explain(array(STRING), "The failing checks of `/readyz`."),
         "draining": explain(BOOLEAN, "Whether the node is shutting down."),
+        "appendRejection": explain(nullable(STRING), "Why the node rejects appends, or null if it admits them."),
         "traffic": explain(nullable(_TRAFFIC), "Totals since the process started."),
     }
 )

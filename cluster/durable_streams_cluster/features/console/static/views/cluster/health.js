@@ -2,6 +2,8 @@
 
 /** @typedef {{label: string, tone: string, detail?: string}} Health The label and tone of a badge, and the reason. */
 
+const REJECTING_APPENDS = { label: "Rejecting appends", tone: "danger" };
+
 /**
  * Return the health of the cluster.
  * @param {object} status A response of `GET /v1/admin/status`.
@@ -30,6 +32,7 @@ export function isAvailable({ leader, leaderConfirmed }) {
 }
 
 function assessNodes(nodes) {
+  if (nodes.some((node) => node.appendRejection)) return REJECTING_APPENDS;
   const isHealthy = nodes.every((node) => assessNode(node).tone === "success");
   return isHealthy ? { label: "Healthy", tone: "success" } : { label: "Degraded", tone: "warning" };
 }
@@ -39,9 +42,10 @@ function assessNodes(nodes) {
  * @param {object} node An entry of `nodes` in the status.
  * @returns {Health}
  */
-export function assessNode({ reachable, error, draining, notReady }) {
+export function assessNode({ reachable, error, draining, appendRejection, notReady }) {
   if (!reachable) return { label: "Unreachable", tone: "danger", detail: error };
   if (draining) return { label: "Draining", tone: "warning" };
+  if (appendRejection) return { ...REJECTING_APPENDS, detail: appendRejection };
   if (notReady.length > 0) return { label: "Not ready", tone: "warning", detail: notReady.join("; ") };
   return { label: "Ready", tone: "success" };
 }
