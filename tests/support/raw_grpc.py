@@ -39,7 +39,14 @@ class RawGrpcConnection:
 
     async def send_unfinished_message(self, stream: int, size: int) -> None:
         """Send all but the last byte of a message of ``size`` bytes. Stop early if the call or connection ends."""
-        rest = memoryview(b"\0" + size.to_bytes(4) + bytes(size - 1))
+        await self._send(stream, b"\0" + size.to_bytes(4) + bytes(size - 1))
+
+    async def send_large_message(self, stream: int, message: bytes) -> None:
+        """Send a message and keep the request open. Stop early if the call or connection ends."""
+        await self._send(stream, b"\0" + len(message).to_bytes(4) + message)
+
+    async def _send(self, stream: int, data: bytes) -> None:
+        rest = memoryview(data)
         while rest and not self.is_closed and stream not in self._statuses:
             count = min(self._h2.local_flow_control_window(stream), self._h2.max_outbound_frame_size, len(rest))
             if count <= 0:

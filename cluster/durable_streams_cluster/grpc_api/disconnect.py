@@ -23,6 +23,17 @@ def is_disconnect(error: Exception) -> bool:
     return isinstance(error, grpc.aio.InternalError) or type(error).__name__ == "_ServerStoppedError"
 
 
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Free the frames of an aborted call, and with them its request.
+
+    gRPC stores the error in the call's state, to which the frames refer. Only a full garbage collection, which is rare,
+    would free that cycle.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
+
+
 class DisconnectGuard:
     """The outermost layer of every call. It ends a call as cancelled if a send fails or the server has stopped."""
 
@@ -37,6 +48,8 @@ class DisconnectGuard:
             if is_disconnect(error):
                 # After a normal return, gRPC would try to send a status, which would fail too.
                 raise asyncio.CancelledError from error
+            if isinstance(error, grpc.aio.AbortError):
+                _drop_tracebacks(error)
             raise
         if self.is_server_stopped:
             raise asyncio.CancelledError

@@ -17,7 +17,7 @@ from google.protobuf.descriptor_pool import Default as default_descriptor_pool  
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits
 from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
@@ -34,6 +34,8 @@ SLOW_REQUEST_TIMEOUT_S = 30.0
 UNAUTHENTICATED_UNSENT_BYTES = 4 * MIB
 """Total size of the large responses that may be on their way to callers without credentials. One may exceed it."""
 SMALL_RESPONSE_BYTES = 4 * KIB
+MAX_PUBLIC_REQUEST_BYTES = 4 * KIB
+"""Maximum size of a health or reflection request, which holds one name."""
 STALLED_SEND_S = 0.5
 """gRPC keeps an abandoned response until its connection closes. If a caller without credentials has not read one
 for this long when its call ends, the connection is closed."""
@@ -135,13 +137,15 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             raise Overloaded("too many calls without credentials are open; nothing was stored")
         connection.unauthenticated_calls += 1
         self._unauthenticated_calls += 1
+        write = partial(self._write_unauthenticated, context, connection)
+        call_context = _UnauthenticatedCallContext(context, method, connection, write)
         try:
             permit = asyncio.Event()
             connection.run_rate_limited(permit.set)
             await permit.wait()
-            write = partial(self._write_unauthenticated, context, connection)
-            return await self._call(method, _CallContext(context, method, connection, write), has_credentials=False)
+            return await self._call(method, call_context, has_credentials=False)
         finally:
+            call_context.release_request()
             connection.unauthenticated_calls -= 1
             self._unauthenticated_calls -= 1
 
@@ -225,17 +229,11 @@ class _Method:
 class _CallContext:
     """The context that a handler sees: gRPC's own, with reads and writes that are subject to the limits."""
 
-    def __init__(
-        self,
-        context: Context,
-        method: _Method,
-        connection: RelayedConnection | None,
-        write: Callable[[Message], Awaitable[None]] | None = None,
-    ) -> None:
+    def __init__(self, context: Context, method: _Method, connection: RelayedConnection | None) -> None:
         self._context = context
-        self._request_type = method.request_type
+        self._method = method
         self._connection = connection
-        self.write = write or context.write
+        self.write: Callable[[Message], Awaitable[None]] = context.write
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
@@ -245,11 +243,51 @@ class _CallContext:
         data = await self._context.read()
         if data is grpc.aio.EOF:
             return data
-        if self._connection is not None:
-            self._connection.add_unfinished_bytes(-len(data))
-        return decode_request(self._request_type, data)
+        self._on_request(len(data))
+        if self._method.is_public and len(data) > MAX_PUBLIC_REQUEST_BYTES:
+            raise BadRequest("request", f"is larger than {MAX_PUBLIC_REQUEST_BYTES} bytes", TOO_LARGE)
+        return decode_request(self._method.request_type, data)
 
     async def requests(self) -> AsyncIterator[Any]:
         """Yield the remaining requests."""
         while (request := await self.read()) is not grpc.aio.EOF:
             yield request
+
+    def _on_request(self, size: int) -> None:
+        self._release(size)
+
+    def _release(self, size: int) -> None:
+        if self._connection is not None:
+            self._connection.add_unfinished_bytes(-size)
+
+
+class _UnauthenticatedCallContext(_CallContext):
+    """The context of a call without credentials.
+
+    A request counts against the relay's budget until the handler reads the next one or returns. The caller could
+    otherwise hold one request in each call, for example by not reading the responses.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        method: _Method,
+        connection: RelayedConnection,
+        write: Callable[[Message], Awaitable[None]],
+    ) -> None:
+        super().__init__(context, method, connection)
+        self.write = write
+        self._held_bytes = 0
+
+    async def read(self) -> Any:
+        """Release the previous request, and return the next one."""
+        self.release_request()
+        return await super().read()
+
+    def release_request(self) -> None:
+        """Stop counting the last request against the budget."""
+        self._release(self._held_bytes)
+        self._held_bytes = 0
+
+    def _on_request(self, size: int) -> None:
+        self._held_bytes = size

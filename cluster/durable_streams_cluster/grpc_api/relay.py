@@ -149,7 +149,8 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     Attributes:
         peer: The address under which gRPC knows this connection.
-        unfinished_bytes: Bytes that were forwarded to gRPC and have not reached a handler as a message.
+        unfinished_bytes: Bytes that were forwarded to gRPC and have not reached a handler as a message, plus the
+            requests that the handlers of calls without credentials still hold.
         unauthenticated_calls: The number of open calls without credentials.
     """
 

@@ -130,6 +130,8 @@ def channel_options(limits: GrpcLimits, *, reuse_port: bool = False) -> list[tup
         # Pages are limited by their payload size. With many small appends, the message is several times larger.
         ("grpc.max_send_message_length", UNBOUNDED),
         ("grpc.max_receive_message_length", limits.message_bytes),
+        # Accept only uncompressed requests. The relay counts bytes on the wire, and 16 KiB can inflate to 16 MiB.
+        ("grpc.compression_enabled_algorithms_bitset", 1 << grpc.Compression.NoCompression),
         ("grpc.max_metadata_size", 8 * KIB),
         ("grpc.absolute_max_metadata_size", 16 * KIB),
         # A stopped process or a broken link is detected within the keepalive time plus the timeout. Despite its name,

@@ -141,6 +141,7 @@ class WriteCall:
                 self._is_submitting = True
                 await self._submit_batch(batch.requests)
                 self._is_submitting = False
+                del batch  # Release it, because the wait for the next one may be long.
                 if self._is_stopped:
                     self._state_changed.set()
         except BadRequest as error:

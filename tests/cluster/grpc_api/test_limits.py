@@ -24,8 +24,9 @@ from tests.support.virtual_time_node import append, create
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 HEAD, READ, WRITE = (f"/durable_streams.v1.Streams/{name}" for name in ("Head", "Read", "Write"))
+WATCH_TOPOLOGY = "/durable_streams.v1.Streams/WatchTopology"
 WATCH = "/grpc.health.v1.Health/Watch"
-OK, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAUTHENTICATED = 0, 4, 8, 16
+OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAUTHENTICATED = 0, 3, 4, 8, 16
 OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
 
 
@@ -109,6 +110,38 @@ async def test_closes_anonymous_connection_that_holds_more_than_one_unfinished_m
             await client.send_unfinished_message(client.open_call(WRITE), 800 * KIB)
         await client.wait_closed()
         await authenticated_head(node.stub)
+
+
+async def test_requests_that_anonymous_calls_hold_count_against_the_budget() -> None:
+    unknown_field = pb.AppendRequest(body=bytes(800 * KIB)).SerializeToString()
+    async with secured() as node, raw_grpc_connection(node.target) as client:
+        for _ in range(3):
+            await client.send_large_message(client.open_call(WATCH_TOPOLOGY), unknown_field)
+        await client.wait_closed()
+        await authenticated_head(node.stub)
+
+
+async def test_served_anonymous_requests_leave_the_budget() -> None:
+    batch = pb.WriteRequestBatch(requests=[{"append": {"path": "a", "body": bytes(800 * KIB)}}])
+    async with secured() as node:
+        call = node.stub.Write()
+        for _ in range(3):
+            await call.write(batch)
+            assert (await call.read()).responses[0].error.code == pb.Error.UNAUTHENTICATED
+        call.cancel()
+
+
+async def test_rejects_large_health_request() -> None:
+    async with secured() as node, raw_grpc_connection(node.target) as client:
+        call = client.open_call(WATCH)
+        client.send_message(call, HealthCheckRequest(service="x" * 4 * KIB).SerializeToString())
+        assert await client.status(call) == INVALID_ARGUMENT
+
+
+async def test_rejects_compressed_request() -> None:
+    async with secured() as node:
+        with pytest.raises(grpc.aio.AioRpcError, match="UNIMPLEMENTED"):
+            await node.stub.Head(pb.HeadRequest(path="a" * KIB), compression=grpc.Compression.Gzip)
 
 
 async def test_ends_write_calls_when_unfinished_messages_exceed_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:

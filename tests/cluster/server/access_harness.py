@@ -85,6 +85,7 @@ class Deployment:
         self.apps = apps
         self.upstream_url = upstream_url
         self.urls = {"node": f"http://{node.http}", "gateway": f"http://{gateway.http}"}
+        self.grpc_targets = {"node": str(node.grpc), "gateway": str(gateway.grpc)}
         self.http = httpx.AsyncClient(timeout=TIMEOUT_S, trust_env=False)
         self.channels = {
             name: grpc.aio.insecure_channel(str(addresses.grpc), [("grpc.enable_http_proxy", 0)])

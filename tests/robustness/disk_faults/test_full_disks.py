@@ -196,14 +196,14 @@ def test_shared_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) ->
             return all(response.status_code == 507 for response in responses)
 
         wait_until(all_reject_append, "appends were never rejected")
-        term_before = asyncio.run(Admin(cluster.targets).status()).term
+        term_before = asyncio.run(Admin(cluster.targets, 20).status()).term
         for _ in range(10):
             all_reject_append()
             for stream in streams:
                 with httpx.stream("GET", stream, timeout=60) as response:
                     assert response.status_code == 200
                 assert httpx.head(stream).headers["stream-next-offset"].endswith(f"{stored * LARGE_APPEND_BYTES:016d}")
-        status = asyncio.run(Admin(cluster.targets).status())
+        status = asyncio.run(Admin(cluster.targets, 20).status())
         assert status.term == term_before, "leadership moved although no node has free space"
         assert all(row.reachable for row in status.members)
         httpx.delete(streams[1]).raise_for_status()

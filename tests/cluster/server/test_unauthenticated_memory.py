@@ -1,0 +1,115 @@
+"""Large requests without credentials to every RPC and HTTP route, none of which may leave them in memory.
+
+The garbage collector is off, because a server runs it rarely. The tests wait for the heap to shrink, so a slow machine
+only delays them.
+"""
+
+import asyncio
+import contextlib
+import ctypes
+import gc
+import re
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+from google.protobuf import descriptor_pool
+
+from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.grpc_api import relay
+from durable_streams_cluster.http_server import connection
+from tests.cluster.server.access_harness import auth_file, running_deployment
+from tests.cluster.server.test_access_table import served_rpcs
+from tests.support.raw_grpc import raw_grpc_connection
+
+pytestmark = pytest.mark.slow
+
+REQUESTS, REQUEST_BYTES = 4, MIB
+MAX_GROWTH_BYTES = REQUESTS * REQUEST_BYTES // 2
+PUBLIC_RPCS = (
+    "grpc.health.v1.Health.Check",
+    "grpc.health.v1.Health.Watch",
+    "grpc.reflection.v1alpha.ServerReflection.ServerReflectionInfo",
+)
+HOLDS_REQUEST = "durable_streams.v1.Streams.WatchTopology"
+"""The relay's budget bounds the requests of this call; see ``tests/cluster/grpc_api/test_limits.py``."""
+PADDING = b"\xfa\x7f\x80\x80\x40" + bytes(REQUEST_BYTES)
+"""An unknown field, which is valid in every message."""
+POLICIES = {"anonymous": auth_file(), "no-anonymous": re.sub(r"\[anonymous\]\s+allow = \[\]", "", auth_file())}
+
+
+class Mallinfo(ctypes.Structure):
+    _fields_ = [
+        (name, ctypes.c_size_t)
+        for name in "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost".split()  # noqa: SIM905
+    ]
+
+
+def heap_bytes() -> int:
+    """Return the bytes in use. Unlike ``tracemalloc``, this includes parsed messages and gRPC's buffers."""
+    mallinfo2 = ctypes.CDLL(None).mallinfo2
+    mallinfo2.restype = Mallinfo
+    info = mallinfo2()
+    return int(info.uordblks + info.hblkhd)
+
+
+@pytest.fixture(autouse=True)
+def _without_gc_and_throttling(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    if not hasattr(ctypes.CDLL(None), "mallinfo2"):
+        pytest.skip("needs glibc 2.33")
+    for listener in (relay, connection):
+        monkeypatch.setattr(listener, "BYTES_PER_PERMIT", 256 * KIB)
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@contextlib.asynccontextmanager
+async def bounded_heap(name: str) -> AsyncIterator[contextlib.AsyncExitStack]:
+    """Require that the heap returns to about its size before the block, while the block's connections stay open."""
+    before = heap_bytes()
+    async with contextlib.AsyncExitStack() as connections:
+        yield connections
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(20):
+                while heap_bytes() - before >= MAX_GROWTH_BYTES:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+                return
+        pytest.fail(f"{name} holds {heap_bytes() - before} bytes")
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+async def test_no_rpc_keeps_a_request(policy: str, tmp_path: Path) -> None:
+    async with running_deployment(tmp_path) as deployment:
+        names = {f"durable_streams.v1.{name}" for name in await served_rpcs(deployment, "node")} - {HOLDS_REQUEST}
+        deployment.set_policy(POLICIES[policy])
+        for name in (*PUBLIC_RPCS, *sorted(names)):
+            method = descriptor_pool.Default().FindMethodByName(name)
+            async with bounded_heap(name) as connections:
+                client = await connections.enter_async_context(raw_grpc_connection(deployment.grpc_targets["node"]))
+                for _ in range(REQUESTS):
+                    call = client.open_call(f"/{method.containing_service.full_name}/{method.name}")
+                    await client.send_large_message(call, PADDING)
+                # Calls are served in order of arrival, so the requests have reached their handlers after this one.
+                barrier = client.open_call("/grpc.health.v1.Health/Check")
+                client.send_message(barrier, b"")
+                assert await client.status(barrier) == 0, name
+
+
+async def test_no_route_keeps_a_request(tmp_path: Path) -> None:
+    async with running_deployment(tmp_path) as deployment:
+        url = deployment.urls["node"]
+        host, port = url.removeprefix("http://").split(":")
+        paths = (await deployment.http.get(f"{url}/openapi.json")).json()["paths"]
+        for path, operations in paths.items():
+            for method in operations.keys() & {"get", "head", "put", "post", "patch", "delete"}:
+                line = f"{method.upper()} {re.sub(r'{.*?}', 'a', path)} HTTP/1.1"
+                head = f"{line}\r\nhost: {host}\r\ncontent-type: text/plain\r\ncontent-length: {REQUEST_BYTES}\r\n\r\n"
+                async with bounded_heap(line) as connections:
+                    for _ in range(REQUESTS):
+                        reader, writer = await asyncio.open_connection(host, int(port))
+                        connections.callback(writer.close)
+                        connections.callback(writer.transport.abort)
+                        writer.write(head.encode() + bytes(REQUEST_BYTES))
+                        with contextlib.suppress(ConnectionError):  # The server may also close the connection.
+                            await reader.readline()
