@@ -42,7 +42,7 @@ def _check_request(request: pb.WriteRequest) -> None:
             command: WriteCommand = wire.decode_append(request.append, LIMITS)
             assert isinstance(command, Append)
             assert command.body or command.close or (command.release_lease and command.producer)
-            assert not (command.producer and command.if_match)
+            assert (command.if_match is not None) == request.append.HasField("if_match"), "ignored a condition"
         case "create":
             fork = wire.decode_fork(request.create, LIMITS)
             command = wire.decode_create(request.create, fork, "text/plain", None, LIMITS)

@@ -116,7 +116,7 @@ def check_append(data: bytes) -> None:
         assert 0 < len(command.producer.id) <= LIMITS.max_producer_id_bytes
         assert 0 <= command.producer.epoch <= MAX_SAFE_INTEGER
         assert 0 <= command.producer.seq <= MAX_SAFE_INTEGER
-    assert command.if_match is None or command.producer is None
+    assert command.if_match is not None or b"stream-expected-offset" not in headers, "ignored a condition"
     for outcome in (
         Appended(Offset(1, 2), True),
         Appended(Offset(1, 2), False, MAX_SAFE_INTEGER, 0),

@@ -15,6 +15,7 @@ HEADERS = (
     *(b"stream-fork-offset:0000000000000001_0000000000000004", b"stream-fork-sub-offset:1", b"if-none-match:*"),
     *(b"last-event-id:0000000000000001_0000000000000004", b"last-event-id:0000000000000001_0000000000000004:closed"),
     *(b"if-match:0000000000000001_0000000000000004", b"if-match:*"),
+    b"stream-expected-offset:0000000000000001_0000000000000004",
     *(b'stream-metadata:{"a": [1, "\xc3\xa9 \\""]}', b"if-match:1-0-f"),
     *(b"stream-lease:acquire", b"stream-lease:renew", b"stream-lease:release", b"stream-lease-duration:2.5"),
     *(b"stream-lease-final-message:[1]", b"stream-lease-final-message::eA==:"),

@@ -25,7 +25,7 @@ from durable_streams_cluster.common.limits import (
 )
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.streams import json_mode, offsets
-from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, CommandProperties, WriteCommand
+from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, CommandProperties, WriteCommand
 from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_proto.slots import DIRECTORY_STREAM
@@ -329,14 +329,3 @@ def validate_write_command(command: object) -> CommandProperties[Any]:
     if properties is None or not isinstance(command, WriteCommand):
         raise BadRequest("command", f"must be a write command, not {type(command).__name__}")
     return properties
-
-
-def check_single_precondition(append: Append, field: str, other_field: str) -> Append:
-    """Reject an append that has both a producer and an If-Match condition.
-
-    The two handle a retry differently. For a producer, a duplicate is a success. For If-Match it is a failure, because
-    the first attempt moved the tail.
-    """
-    if append.if_match is not None and append.producer is not None:
-        raise BadRequest(field, f"and {other_field} are mutually exclusive")
-    return append

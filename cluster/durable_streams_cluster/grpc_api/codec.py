@@ -200,7 +200,7 @@ def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
     )
     if_match = _decode_offset(request.if_match, "if_match") if request.HasField("if_match") else None
     max_stream_id = request.max_stream_id if request.HasField("max_stream_id") else None
-    append = Append(
+    return Append(
         request.path,
         content_type,
         body,
@@ -211,7 +211,6 @@ def decode_append(request: pb.AppendRequest, limits: Limits) -> Append:
         max_stream_id=max_stream_id,
         release_lease=request.release_lease,
     )
-    return validation.check_single_precondition(append, "if_match", "producer")
 
 
 def decode_read_start(request: pb.ReadRequest | pb.FollowStart) -> ReadStart:

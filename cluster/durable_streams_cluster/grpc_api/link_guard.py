@@ -85,7 +85,6 @@ class LinkGuard:
             validation.validate_stream_seq(command.stream_seq, "stream_seq", limits)
         if command.if_match is not None:
             _check_offset(command.if_match, "if_match")
-            validation.check_single_precondition(command, "if_match", "producer")
         future = self._streams.submit(command)
         future.add_done_callback(partial(count_append, self._metrics, len(body)))
         if self._sampler.skip:

@@ -9,6 +9,7 @@ Modules:
     cors: The response headers for a list of allowed origins (pure).
     auth: Authentication of requests.
     paths, headers, requests: Decoding of requests into commands and reads (pure).
+    conditions: Rejection of the conditions and filters that a route does not evaluate (pure).
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
     codings, compressor, bodies: Content negotiation, compression of responses, and decompression of request bodies.
     admin: Cluster status and leadership transfer.

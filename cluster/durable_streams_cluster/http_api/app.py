@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import types
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Any, TypeVar, cast
@@ -35,6 +35,7 @@ from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authen
 from durable_streams_cluster.http_api.bodies import BodyBudget, BodyDecompressor
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
+from durable_streams_cluster.http_api.conditions import TAIL_CONDITIONS, Conditions
 from durable_streams_cluster.http_api.extensions import (
     HttpApi,
     HttpExtension,
@@ -51,7 +52,8 @@ from durable_streams_cluster.http_api.openapi.document import OpenApiDocument
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import user_metadata
-from durable_streams_cluster.streams.commands import Fork
+from durable_streams_cluster.streams.commands import Delete, Fork
+from durable_streams_cluster.streams.outcomes import ConfigMismatch, Created
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 log = logging.getLogger(__name__)
@@ -151,13 +153,13 @@ class HttpApp:
         self._openapi = OpenApiDocument(descriptions, self.compressor, has_authentication=auth.is_enabled)
         self._stream_api = HttpApi(
             routes={
-                "stream.append": Route(_require("append"), self._append),
+                "stream.append": self._update_route("append", self._append, *TAIL_CONDITIONS.headers),
                 "stream.read": Route(_require("read"), self._read),
-                "stream.create": Route(self._authorize_create, self._create),
+                "stream.create": Route(self._authorize_create, self._create, conditions=Conditions(["If-None-Match"])),
                 "stream.head": Route(_require("read"), self._head),
-                "stream.replace_metadata": Route(_require("append"), self._replace_metadata),
-                "stream.renew_lease": Route(_require("append"), self._renew_lease),
-                "stream.delete": Route(_require("delete"), self._delete),
+                "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
+                "stream.renew_lease": self._update_route("append", self._renew_lease),
+                "stream.delete": self._update_route("delete", self._delete),
                 "stream.list": Route(_authorize_list, self._list),
             },
             resolve=self._resolve_stream_route,
@@ -230,6 +232,8 @@ class HttpApp:
         self.auth.charge(principal, requests=1, is_heartbeat=is_heartbeat)
         authorize = partial(route.authorize, request, target)
         authorize(principal)
+        if route.conditions is not None:
+            route.conditions.check(request.method, request.query, request.headers)
         try:
             handling = route.handle(request, target, principal)
             response = await self.auth.cancel_on_revocation(principal, authorize, handling)
@@ -292,6 +296,23 @@ class HttpApp:
 
     # ------------------------------------------------------------------------------------------------------- writes
 
+    def _update_route(
+        self, operation: Operation, write: Callable[[Request, str, Principal], Awaitable[Response]], *conditions: str
+    ) -> Route[str]:
+        """Declare a write to an existing stream. ``conditions`` are the headers that ``write`` evaluates."""
+
+        def handle(request: Request, path: str, principal: Principal) -> Awaitable[Response]:
+            if b"if-none-match" in request.headers:
+                return self._reject_update(path)
+            return write(request, path, principal)
+
+        return Route(_require(operation), handle, conditions=Conditions([*conditions, "If-None-Match"]))
+
+    async def _reject_update(self, path: str) -> Response:
+        """Reject a write that needs an existing stream, but whose ``If-None-Match: *`` requires that there is none."""
+        info = await self._streams.head(path)
+        return responses.stream_exists() if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
+
     async def _append(self, request: Request, path: str, principal: Principal) -> Response:
         headers, body = request.headers, await self.read_body(request, principal)
         try:
@@ -305,7 +326,7 @@ class HttpApp:
             outcome = await self._streams.submit(command)
         except ClusterError as error:
             return responses.from_append_error(error, command)
-        return self._fast_path.complete_append(outcome, command, len(body))
+        return self._fast_path.complete_append(outcome, command, headers, len(body))
 
     def _authorize_create(self, request: Request, path: str, principal: Principal) -> None:
         principal.check("create", path)
@@ -328,7 +349,11 @@ class HttpApp:
         command = await self._decode(requests.decode_create, principal, body, *args)
         final_message = command.lease.final_message if command.lease is not None else b""
         self.auth.charge(principal, append_bytes=len(command.user_metadata or "") + len(final_message))
-        return responses.from_outcome(await self._streams.submit(command), request.origin + request.path)
+        outcome = await self._streams.submit(command)
+        has_existed = isinstance(outcome, ConfigMismatch) or (isinstance(outcome, Created) and outcome.existed)
+        if has_existed and b"if-none-match" in headers:
+            return responses.stream_exists()  # Creating an existing stream has changed nothing.
+        return responses.from_outcome(outcome, request.origin + request.path)
 
     async def _replace_metadata(self, request: Request, path: str, principal: Principal) -> Response:
         command = requests.decode_replace_metadata(path, request.headers)
@@ -342,8 +367,8 @@ class HttpApp:
             self.auth.charge(principal, append_bytes=len(command.final_message))
         return responses.from_outcome(await self._streams.submit(command))
 
-    async def _delete(self, request: Request, path: str, _principal: Principal) -> Response:
-        return responses.from_outcome(await self._streams.submit(requests.decode_delete(path, request.headers)))
+    async def _delete(self, _request: Request, path: str, _principal: Principal) -> Response:
+        return responses.from_outcome(await self._streams.submit(Delete(path)))
 
     async def _decode(self, decode: Callable[..., T], principal: Principal, body: bytes, *args: object) -> T:
         """Decode a small body inline and a large one in a thread, so that it does not block other requests."""

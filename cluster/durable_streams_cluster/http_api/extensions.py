@@ -14,6 +14,7 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.asgi import Receive, Send
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
+from durable_streams_cluster.http_api.conditions import NO_CONDITIONS, Conditions
 from durable_streams_cluster.http_api.headers import Headers
 from durable_streams_cluster.http_api.openapi.model import Section
 from durable_streams_cluster.http_api.requests import ReadRequest
@@ -72,11 +73,14 @@ class Route(Generic[T]):
             ``ResponseAborted``.
         authenticate: Returns the principal, for a route with its own kind of credentials. By default, the credentials
             are a bearer token or a client certificate.
+        conditions: The conditions that the handler evaluates. A request with any other known condition gets 400. None
+            allows all of them, for a route that forwards the request to another server.
     """
 
     authorize: Callable[[Request, T, Principal], None]
     handle: Callable[[Request, T, Principal], Awaitable[Response | None]]
     authenticate: Callable[[Request, T], Awaitable[Principal]] | None = None
+    conditions: Conditions | None = NO_CONDITIONS
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,12 +27,13 @@ from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import requests, responses
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, extract_credentials, mark_authenticated
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
+from durable_streams_cluster.http_api.conditions import NO_CONDITIONS, TAIL_CONDITIONS
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import Appended, Outcome
+from durable_streams_cluster.streams.outcomes import Appended, OffsetMismatch, Outcome
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 
 INLINE_DECODE_BYTES = 256 * 1024
@@ -128,6 +129,7 @@ class FastPath:
             principal = self._authorize(request, "append", path) if self._auth.is_enabled else UNRESTRICTED_PRINCIPAL
             if principal is None or h.is_body_gzipped(headers):
                 return False
+            TAIL_CONDITIONS.check("POST", request.query, headers)
             command = requests.decode_append(path, headers, bytes(body), self._limits)
             if self._auth.is_enabled:
                 self._auth.charge(principal, requests=1, append_bytes=len(body))
@@ -153,7 +155,7 @@ class FastPath:
             request.acknowledge(status, header_lines)
             return
         try:
-            response = self.complete_append(unwrap_result(result), command, size)
+            response = self.complete_append(unwrap_result(result), command, request.headers, size)
         except (BadRequest, ClusterError) as error:  # A remote cluster applies its own validation.
             response = responses.from_append_error(error, command)
         except Exception as error:
@@ -161,11 +163,13 @@ class FastPath:
             return
         self._respond(request, "POST", response)
 
-    def complete_append(self, outcome: Outcome, command: Append, size: int) -> Response:
+    def complete_append(self, outcome: Outcome, command: Append, headers: h.Headers, size: int) -> Response:
         """Count an append of ``size`` bytes and return its response."""
         if isinstance(outcome, Appended) and command.body and not outcome.duplicate:
             self._metrics.appends += 1
             self._metrics.append_bytes += size
+        if isinstance(outcome, OffsetMismatch) and b"stream-expected-offset" in headers:
+            return responses.unexpected_offset(outcome.next_offset, command.producer)
         return responses.from_outcome(outcome, append=command)
 
     # --------------------------------------------------------------------------------------------------------- reads
@@ -181,6 +185,7 @@ class FastPath:
             principal = self._authorize(request, "read", path) if self._auth.is_enabled else UNRESTRICTED_PRINCIPAL
             if principal is None:
                 return False
+            NO_CONDITIONS.check("GET", request.query, request.headers)
             read = requests.decode_read(request.query, request.headers, principal)
         except (BadRequest, ClusterError):
             return False  # The ASGI path reports the error.

@@ -27,6 +27,7 @@ SINGLE_VALUED = frozenset(
         b"stream-lease-final-message",
         b"stream-seq",
         b"if-match",
+        b"stream-expected-offset",
         b"last-event-id",
         b"max-stream-id",
         b"stream-closed",
@@ -56,7 +57,7 @@ ALLOWED = (
     b"Content-Type, Authorization, If-None-Match, If-Match, Stream-Seq, Stream-TTL, Stream-Expires-At, Stream-Closed, "
     b"Producer-Id, Producer-Epoch, Producer-Seq, Stream-Forked-From, Stream-Fork-Offset, Stream-Fork-Sub-Offset, "
     b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID, Stream-Metadata, Content-Encoding, "
-    b"Stream-Lease, Stream-Lease-Duration, Stream-Lease-Final-Message"
+    b"Stream-Lease, Stream-Lease-Duration, Stream-Lease-Final-Message, Stream-Expected-Offset"
 )
 
 ALLOW_ANY_ORIGIN = (b"access-control-allow-origin", b"*")
@@ -79,6 +80,7 @@ ENCODED = "encoded"
 NOT_ACCEPTABLE = "not_acceptable"
 """The error code for a request that refuses every coding of the response."""
 
+_TAIL_RULE = "must be an offset from Stream-Next-Offset"
 _INTEGER = re.compile(rb"0|[1-9][0-9]{0,15}")
 _SECONDS = re.compile(rb"(0|[1-9][0-9]{0,8})(?:\.([0-9]{1,3}))?")
 _RFC3339 = re.compile(r"(\d{4}-\d{2}-\d{2})[Tt](\d{2}:\d{2}:\d{2})(\.\d{1,9})?([Zz]|[+-]\d{2}:\d{2})", re.ASCII)
@@ -194,7 +196,21 @@ def if_match(headers: Headers) -> Offset | None:
     value = headers.get(b"if-match")
     if value is None or value == b"*":
         return None  # "*" only requires that the stream exists (RFC 9110 13.1.1), as every append does.
-    return validation.parse_offset(_unquote(value), "If-Match", "must be an offset from Stream-Next-Offset")
+    return validation.parse_offset(_unquote(value), "If-Match", _TAIL_RULE)
+
+
+def expected_tail(headers: Headers) -> Offset | None:
+    """Return the tail offset that Stream-Expected-Offset or If-Match expects, or None if neither names one.
+
+    Raises:
+        BadRequest: A value is not an offset, or both headers name one.
+    """
+    offset, value = if_match(headers), headers.get(b"stream-expected-offset")
+    if value is None:
+        return offset
+    if offset is not None:
+        raise BadRequest("Stream-Expected-Offset", "and If-Match are mutually exclusive")
+    return validation.parse_offset(value.decode("latin-1"), "Stream-Expected-Offset", _TAIL_RULE)
 
 
 def metadata_if_match(headers: Headers) -> str | None:
@@ -246,20 +262,6 @@ def lease_holder(headers: Headers, limits: Limits) -> LeaseHolder | None:
         missing = "Producer-Id" if producer_id is None else "Producer-Epoch"
         raise BadRequest(missing, "is missing; a producer lease needs both Producer-Id and Producer-Epoch")
     return LeaseHolder(validation.parse_producer_id(producer_id, "Producer-Id", limits), epoch)
-
-
-def reject_if_match(headers: Headers, method: str) -> None:
-    """Reject If-Match on a method that does not evaluate it.
-
-    Silently ignoring it would let a client that relies on it delete data that another client has just written. ``*`` is
-    allowed on DELETE, where it changes nothing. On PUT it would have to prevent the creation (RFC 9110 13.1.1).
-
-    Raises:
-        BadRequest: The header is present.
-    """
-    value = headers.get(b"if-match")
-    if value is not None and not (value == b"*" and method == "DELETE"):
-        raise BadRequest("If-Match", f"is not supported on {method}, only on POST and PATCH; nothing was changed")
 
 
 def is_body_gzipped(headers: Headers, *, is_forwarded: bool = False) -> bool:

@@ -22,7 +22,6 @@ from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import (
     Append,
     Create,
-    Delete,
     Fork,
     LeaseTerms,
     RenewLease,
@@ -30,11 +29,13 @@ from durable_streams_cluster.streams.commands import (
 )
 from durable_streams_cluster.streams.offsets import Offset
 
-_RARE_APPEND_HEADERS = frozenset({b"if-match", b"stream-closed", b"stream-lease", b"stream-seq"})
+_RARE_APPEND_HEADERS = frozenset(
+    {b"if-match", b"stream-expected-offset", b"stream-closed", b"stream-lease", b"stream-seq"}
+)
 """Headers of ``decode_append`` that most appends lack. One check for all is cheaper than parsing each."""
 
 _LEASE_TERMS_HEADERS = ("Stream-Lease-Duration", "Stream-Lease-Final-Message")
-_UNSUPPORTED_PATCH_HEADERS = ("Stream-TTL", "Stream-Expires-At", "Stream-Closed", "If-None-Match")
+_UNSUPPORTED_PATCH_HEADERS = ("Stream-TTL", "Stream-Expires-At", "Stream-Closed")
 """Headers that a client could expect a PATCH to honour. Ignoring them would report a success that did not happen."""
 
 RANGE_PARAMETERS = ("tail", "before", "since", "limit")
@@ -138,7 +139,6 @@ def decode_create(
         owner: The owner of the new stream.
         limits: The request limits.
     """
-    h.reject_if_match(headers, "PUT")
     ttl_s, expires_at_ms = h.ttl(headers), h.expires_at(headers)
     validation.check_single_expiry(ttl_s, expires_at_ms, "Stream-TTL", "Stream-Expires-At")
     content_type = h.content_type(headers, limits)
@@ -189,7 +189,7 @@ def is_heartbeat(headers: Headers) -> bool:
 
 def decode_renew_lease(path: str, headers: Headers, body: bytes, limits: Limits) -> RenewLease:
     """Decode a PATCH request with Stream-Lease (a protocol extension). The body is the new final message."""
-    unsupported = (*_UNSUPPORTED_PATCH_HEADERS, "Stream-Metadata", "If-Match")
+    unsupported = (*_UNSUPPORTED_PATCH_HEADERS, "Stream-Metadata")
     _reject_headers(headers, unsupported, "cannot be combined with Stream-Lease on PATCH")
     action, holder, duration_ms = headers[b"stream-lease"], h.lease_holder(headers, limits), h.lease_duration(headers)
     if action not in (b"acquire", b"renew"):
@@ -215,12 +215,6 @@ def _reject_headers(headers: Headers, names: Iterable[str], rule: str) -> None:
     for name in names:
         if name.lower().encode() in headers:
             raise BadRequest(name, rule)
-
-
-def decode_delete(path: str, headers: Headers) -> Delete:
-    """Decode a DELETE request (PROTOCOL 5.4)."""
-    h.reject_if_match(headers, "DELETE")
-    return Delete(path)
 
 
 def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
@@ -253,17 +247,16 @@ def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> A
         body = validation.encode_append_body(body, content_type)
     elif not (close or release_lease):
         raise BadRequest("body", "must not be empty unless Stream-Closed is true")
-    append = Append(
+    return Append(
         path,
         content_type,
         body,
         close,
         h.stream_seq(headers, limits),
         producer,
-        h.if_match(headers),
+        h.expected_tail(headers),
         release_lease=release_lease,
     )
-    return validation.check_single_precondition(append, "If-Match", "the producer headers")
 
 
 def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRICTED_PRINCIPAL) -> ReadRequest:

@@ -333,6 +333,17 @@ def from_rejection(rejection: Rejected, producer: Producer | None = None) -> Res
             return problem(400, "bad_request", f"{field} {rule}", field=field)
 
 
+def unexpected_offset(tail: Offset, producer: Producer | None) -> Response:
+    """Build the response to an append whose Stream-Expected-Offset is not the tail."""
+    message = f"Stream-Expected-Offset does not match the tail offset {tail}"
+    return problem(409, "offset_mismatch", message, (next_offset(tail), *_no_retry_headers(producer)))
+
+
+def stream_exists() -> Response:
+    """Build the response to a write with ``If-None-Match: *`` to an existing stream."""
+    return problem(412, "stream_exists", "If-None-Match is *, but the stream exists", field="If-None-Match")
+
+
 def from_read_rejection(rejection: ReadRejected, at: ReadStart | None = None, *, field: str = "offset") -> Response:
     """Build the response to a rejected read (PROTOCOL 5.6, 8).
 

@@ -114,9 +114,9 @@ def _check_append(
 ) -> Outcome | RetryableRejection | None:
     """Return the outcome of an append that must not be stored, or None if the append is accepted.
 
-    The checks run in this order: closed, content type, producer, If-Match, Stream-Seq (PROTOCOL 5.2), limits. The
-    producer check precedes Stream-Seq because a retried batch repeats its Stream-Seq, and must be reported as a
-    duplicate rather than a regression. It precedes the limits because a duplicate needs no space.
+    The checks run in this order: closed, content type, producer, expected tail, Stream-Seq (PROTOCOL 5.2), limits. The
+    producer check precedes the expected tail and Stream-Seq because a retried batch repeats both, and must be reported
+    as a duplicate rather than a conflict. It precedes the limits because a duplicate needs no space.
 
     ``state`` is that of the command's producer. ``added_bytes`` is the usage that ``view`` does not show yet.
     """
@@ -159,7 +159,8 @@ def _check_append(
 
 def _append_to_closed(meta: StreamMeta, command: Append, state: ProducerState | None) -> Outcome:
     if command.producer is None:
-        if command.close and not command.body:
+        # A repeated close succeeds, unless it expects the stream to end elsewhere.
+        if command.close and not command.body and command.if_match in (None, meta.tail_offset):
             return Appended(meta.tail_offset, closed=True)
     elif meta.closing_batch == ClosingBatch(command.producer.id, command.producer.epoch, command.producer.seq):
         return Appended(meta.tail_offset, True, command.producer.epoch, command.producer.seq, duplicate=True)

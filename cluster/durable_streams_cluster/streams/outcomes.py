@@ -138,7 +138,7 @@ class SeqRegression(msgspec.Struct, frozen=True):
 
 
 class OffsetMismatch(msgspec.Struct, frozen=True):
-    """The If-Match offset is not the stream's tail."""
+    """The expected offset is not the stream's tail."""
 
     next_offset: Offset
 

@@ -454,7 +454,7 @@ class AppendRequest(_message.Message):
     stream_seq: _builtins.bytes
     """The writer sequence: 1 to 256 bytes. Must be bytewise greater than the last accepted one (PROTOCOL 5.2)."""
     if_match: _builtins.str
-    """Appends only if this is the stream's tail offset."""
+    """Appends only if this is the stream's tail offset. A producer's duplicate succeeds regardless."""
     max_stream_id: _builtins.int
     """Fails with NOT_FOUND if the stream has a higher ID, unless the batch is a duplicate. If all attempts of an append
     carry the same WriteResponseBatch.last_stream_id, none reaches a stream that was created after the first attempt.
@@ -463,7 +463,7 @@ class AppendRequest(_message.Message):
     """Releases the lease of `producer` atomically with this append. The request takes a sequence number even without a body."""
     @_builtins.property
     def producer(self) -> Global___Producer:
-        """Makes the append idempotent: a retried batch is stored only once (PROTOCOL 5.2.1). Excludes if_match."""
+        """Makes the append idempotent: a retried batch is stored only once (PROTOCOL 5.2.1)."""
 
     def __init__(
         self,

@@ -28,6 +28,8 @@ STREAM_WRITES: dict[str, Call] = {
     "fork": lambda client: client.stream("s").fork("t"),
     "append": lambda client: client.stream("s", content_type="a/b").append("x", stream_seq="1"),
     "close": lambda client: client.stream("s").close(),
+    "conditional append": lambda client: client.stream("s", content_type="a/b").append("x", if_match="1"),
+    "conditional close": lambda client: client.stream("s", content_type="a/b").append("", if_match="1", close=True),
     "delete": lambda client: client.stream("s").delete(),
 }
 SUBSCRIPTION_WRITES: dict[str, Call] = {

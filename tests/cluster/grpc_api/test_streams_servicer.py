@@ -136,9 +136,9 @@ INVALID_REQUESTS = [
         "producer.seq must be an integer",
     ),
     (
-        pb.AppendRequest(path="s", close=True, producer=pb.Producer(id="a"), if_match=START),
-        pb.Error.BAD_REQUEST,
-        "if_match and producer are mutually exclusive",
+        pb.AppendRequest(path="s", close=True, producer=pb.Producer(id="a"), if_match=f"{1:016d}_{9:016d}"),
+        pb.Error.OFFSET_MISMATCH,
+        f"does not match the tail offset {START}",
     ),
     (pb.AppendRequest(path="s", close=True, if_match="7"), pb.Error.BAD_REQUEST, "if_match must be an offset"),
     (

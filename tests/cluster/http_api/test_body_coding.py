@@ -1,4 +1,4 @@
-"""Request bodies that are partial or cannot be decoded, and conditions that a route would ignore."""
+"""Request bodies that are partial or cannot be decoded."""
 
 import pytest
 
@@ -30,10 +30,3 @@ async def test_rejects_body_that_is_not_the_content(line: str) -> None:
     for create in ("PUT /v1/stream/s", f"PUT {DOC}"):
         assert await send(server, create, "transfer-encoding: Chunked") == 201
     assert [(headers, await send(server, line, headers)) for headers, _ in CODINGS] == CODINGS
-
-
-@pytest.mark.parametrize("method", ["PUT", "POST", "DELETE"])
-async def test_yjs_rejects_if_match(method: str) -> None:
-    server = AuthenticatedYjsApp(await start_node())
-    assert (await server.request(f"PUT {DOC}", "all:*")).status == 201
-    assert await send(server, f"{method} {DOC}", f"if-match: {9:016d}_{9:016d}") == 400

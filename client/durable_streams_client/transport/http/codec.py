@@ -382,6 +382,7 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     "not_found": lambda e: errors.StreamNotFoundError(e.message),
     "deleted": lambda e: errors.StreamDeletedError(e.message),
     "config_mismatch": lambda e: errors.StreamExistsError(e.message, e.field),
+    "stream_exists": lambda e: errors.StreamExistsError(e.message, e.field),
     "stream_closed": lambda e: errors.StreamClosedError(e.message, e.text("stream-next-offset")),
     "content_type_mismatch": lambda e: errors.ContentTypeMismatchError(
         e.message, e.message.removeprefix(_TYPE_MISMATCH_PREFIX) if e.message.startswith(_TYPE_MISMATCH_PREFIX) else ""

@@ -52,7 +52,7 @@ class PassthroughApi:
 
     def build_api(self) -> HttpApi[None]:
         """Declare one route for all names, so that only an authorized client learns which names exist."""
-        route = Route[None](require_proxy_scope, self._forward, self._authenticate)
+        route = Route[None](require_proxy_scope, self._forward, self._authenticate, conditions=None)
         return HttpApi(routes={"proxy.passthrough": route}, resolve=lambda _: ("proxy.passthrough", None))
 
     async def _forward(self, request: Request, _target: None, principal: Principal) -> None:

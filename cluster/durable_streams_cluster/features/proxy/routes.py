@@ -27,6 +27,7 @@ from durable_streams_cluster.features.proxy.metadata import (
 )
 from durable_streams_cluster.features.proxy.signed_urls import SignatureStatus
 from durable_streams_cluster.http_api import requests
+from durable_streams_cluster.http_api.conditions import Conditions
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, Request, RequestRejected, Route
 from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.http_api.requests import ReadMode
@@ -58,13 +59,14 @@ class ProxyApi:
 
     def build_api(self) -> HttpApi[str]:
         """Declare the routes."""
+        credentials_only = Conditions(delete_parameters=["secret", "expires", "signature"])
         routes = {
-            "proxy.create": Route(require_proxy_scope, self._create, self._authenticate_client),
+            "proxy.create": Route(require_proxy_scope, self._create, self._authenticate_client, conditions=None),
             "proxy.read": Route(require_proxy_scope, self._read, self._authenticate_client),
             "proxy.read_signed": Route(require_proxy_scope, self._read, self._authenticate_signed_url),
             "proxy.head": Route(require_proxy_scope, self._head, self._authenticate_client),
             "proxy.abort": Route(require_proxy_scope, self._abort, self._authenticate_signed_url),
-            "proxy.delete": Route(require_proxy_scope, self._delete, self._authenticate_client),
+            "proxy.delete": Route(require_proxy_scope, self._delete, self._authenticate_client, credentials_only),
         }
         return HttpApi(routes=routes, resolve=_resolve, drain=self._responses.drain)
 

@@ -22,6 +22,7 @@ from durable_streams_cluster.features.yjs.requests import require
 from durable_streams_cluster.features.yjs.responses import METHODS, to_read_query
 from durable_streams_cluster.features.yjs.rooms import Rooms
 from durable_streams_cluster.http_api import caching, pages, requests, responses
+from durable_streams_cluster.http_api.conditions import Conditions
 from durable_streams_cluster.http_api.extensions import ExtensionHost, Request, Route
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.live import LiveReads
@@ -59,8 +60,11 @@ class AwarenessHandler:
 
     def routes(self) -> Mapping[str, Route[Document]]:
         """Declare the routes. The read scope on a document is enough to publish awareness updates for it."""
+        conditions = Conditions(delete_parameters=["awareness"])
         return {
-            f"yjs.awareness.{method.lower()}": Route(require(REQUIRED_OPERATIONS.get(method, "read")), self._serve)
+            f"yjs.awareness.{method.lower()}": Route(
+                require(REQUIRED_OPERATIONS.get(method, "read")), self._serve, conditions=conditions
+            )
             for method in METHODS
         }
 

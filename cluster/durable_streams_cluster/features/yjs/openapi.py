@@ -69,7 +69,7 @@ SECTION = Section(
                 *_TARGET,
                 Header(
                     "Max-Stream-Id",
-                    "Respond with 404 if the document's `Stream-Id` is higher. Awareness streams ignore it.",
+                    "Respond with 404 if the document's `Stream-Id` is higher. Awareness streams reject it.",
                     streams.COUNTER,
                 ),
                 Header("Producer-Id", "Accepted for compatibility. A repeated update is harmless without it."),

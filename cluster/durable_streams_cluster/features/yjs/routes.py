@@ -22,6 +22,7 @@ from durable_streams_cluster.features.yjs.requests import require
 from durable_streams_cluster.features.yjs.responses import METHODS, method_not_allowed, to_read_query, translate_error
 from durable_streams_cluster.features.yjs.writer import UpdateWriter
 from durable_streams_cluster.http_api import caching, codings, requests, responses
+from durable_streams_cluster.http_api.conditions import Conditions
 from durable_streams_cluster.http_api.extensions import (
     ExtensionHost,
     HttpApi,
@@ -32,6 +33,7 @@ from durable_streams_cluster.http_api.extensions import (
 from durable_streams_cluster.http_api.headers import COMMON
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import offsets
+from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto import lib0
@@ -69,7 +71,7 @@ class YjsApi:
         routes = {
             "yjs.document.get": Route(require("read"), self._read),
             "yjs.document.head": Route(require("read"), self._head),
-            "yjs.document.post": Route(require("append"), self._append),
+            "yjs.document.post": Route(require("append"), self._append, conditions=Conditions(["Max-Stream-Id"])),
             "yjs.document.put": Route(require("create"), self._create),
             "yjs.document.delete": Route(require("delete"), self._delete),
             **self._awareness.routes(),
@@ -80,8 +82,6 @@ class YjsApi:
         return await self._host.head(document.log_path)
 
     async def _append(self, request: Request, document: Document, principal: Principal) -> Response:
-        if request.headers.get(b"if-match", b"*") != b"*":
-            raise BadRequest("If-Match", "is not supported on Yjs documents; nothing was changed")
         return await self._writer.append(document, request.headers, await self._host.read_body(request, principal))
 
     async def _create(self, request: Request, document: Document, principal: Principal) -> Response:
@@ -101,9 +101,9 @@ class YjsApi:
         )
         return responses.from_outcome(await self._streams.submit(command), request.origin + request.path)
 
-    async def _delete(self, request: Request, document: Document, _principal: Principal) -> Response:
+    async def _delete(self, _request: Request, document: Document, _principal: Principal) -> Response:
         """Delete a document and then its awareness markers. A retry gets 404, but deletes the remaining markers."""
-        outcome = await self._streams.submit(requests.decode_delete(document.log_path, request.headers))
+        outcome = await self._streams.submit(Delete(document.log_path))
         try:
             await self._awareness.delete_orphaned_markers(document)
         except ClusterError as error:

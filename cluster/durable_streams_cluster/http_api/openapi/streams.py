@@ -76,7 +76,7 @@ EXTENDED_READ_HEADERS = (
     Header("Stream-At-Start", "A `tail` or `since` read begins at the earliest retained data.", TRUE),
 )
 _EPOCH = Header("Producer-Epoch", "The producer's current epoch.", COUNTER)
-_TAIL_ETAG = Header("ETag", "After `If-Match`, the tail offset in quotes, for the next conditional append.")
+_TAIL_ETAG = Header("ETag", "After a conditional append, the tail offset in quotes, for the next `If-Match`.")
 _APPEND_HEADERS = (
     NEXT_OFFSET,
     CLOSED,
@@ -128,6 +128,8 @@ _PATH = Segment(
     {**PATH, "examples": ["hello"]},
 )
 _CLOSE = Header("Stream-Closed", "`true` closes the stream, atomically with the write. Other values are ignored.")
+_IF_ABSENT = Header("If-None-Match", "Respond with 412 and change nothing if the stream exists.", one_of("*"))
+_EXISTS = Error(412, "stream_exists")
 _METADATA_RULE = f"a JSON object of up to {MAX_METADATA_BYTES:,} bytes."
 _LEASE_RULE = f"in seconds, from {MIN_LEASE_MS // 1000} to {MAX_LEASE_MS // 1000:,}."
 _FINAL_MESSAGE = Header(
@@ -222,6 +224,7 @@ _CREATE = Operation(
             "Move the fork point forward by this many JSON messages, or bytes in other streams.",
             COUNTER,
         ),
+        _IF_ABSENT,
         BODY_CODING,
     ],
     body=_BODY,
@@ -239,6 +242,7 @@ _CREATE = Operation(
         Error(409, "content_type_mismatch"),
         Error(409, "deleted"),
         Error(409, "source_deleted"),
+        _EXISTS,
         Error(413, "stream_full"),
     ],
 )
@@ -258,9 +262,10 @@ _APPEND = Operation(
         Header("Producer-Epoch", "The producer's epoch. A higher one fences all lower ones.", COUNTER),
         Header("Producer-Seq", "The number of this request in its epoch, starting at 0.", COUNTER),
         Header("Stream-Lease", "Release the producer's lease atomically with this request.", one_of("release")),
+        Header("Stream-Expected-Offset", "Append only if this offset is still the tail, or respond with 409.", OFFSET),
         Header(
             "If-Match",
-            "Append only if this offset is still the tail. It excludes the producer headers.",
+            "An alternative to `Stream-Expected-Offset` that responds with 412.",
             matching(f'\\*|{OFFSET_PATTERN}|"{OFFSET_PATTERN}"'),
         ),
         BODY_CODING,
@@ -278,11 +283,13 @@ _APPEND = Operation(
         Error(403, "producer_fenced", [_EPOCH]),
         Error(409, "content_type_mismatch", _SEQS),
         Error(409, "lease_expired", [CLOSED, TAIL_OFFSET, *_SEQS]),
+        Error(409, "offset_mismatch", [TAIL_OFFSET, *_SEQS]),
         Error(409, "outcome_unknown"),
         Error(409, "sequence_gap", _SEQS),
         Error(409, "sequence_regression", _SEQS),
         Error(409, "stream_closed", [CLOSED, TAIL_OFFSET, *_SEQS]),
         Error(412, "offset_mismatch", [TAIL_OFFSET, _TAIL_ETAG]),
+        _EXISTS,
         Error(413, "stream_full"),
         Error(504, "outcome_unknown", _SEQS[:1]),
     ],
@@ -362,6 +369,7 @@ _UPDATE = Operation(
         Error(409, "stream_closed", [CLOSED, TAIL_OFFSET]),
         Error(409, "too_many_leases"),
         Error(412, "metadata_version_mismatch"),
+        _EXISTS,
         Error(413, "stream_full"),
     ],
 )
@@ -370,10 +378,11 @@ _DELETE = Operation(
     request="DELETE /v1/stream/{path}",
     routes=["stream.delete"],
     summary="Delete a stream",
+    description="A request with an unknown query parameter gets 400.",
     scopes="`delete`",
     parameters=[_PATH],
     responses={204: Success("The stream was deleted.")},
-    errors=[*LOOKUP_ERRORS, *WRITE_ERRORS],
+    errors=[*LOOKUP_ERRORS, *WRITE_ERRORS, _EXISTS],
 )
 _LISTED_STREAM = record(
     {
