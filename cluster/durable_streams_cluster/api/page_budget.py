@@ -7,19 +7,16 @@ Once a response is in a connection's buffer, it counts against ``backpressure.Re
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 
-from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.api.interface import Page, ReadRejected
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, SIZE_CLASSES, WorkQueue, size_class
 from durable_streams_cluster.streams.view import Record, estimate_memory
 
 SMALL_PAGE_BYTES = SIZE_CLASS_LIMITS[0]
 """A page of at most this size does not count and never waits for memory."""
-BUDGET_DIVISOR = 16
-"""The pages of one size class may use 1/N of the memory budget, plus one page, where N is this number."""
 MAX_LOADS = 2
 """Maximum number of pages per size class that are loaded concurrently."""
 
@@ -27,9 +24,10 @@ MAX_LOADS = 2
 class PageBudget:
     """A limit on the memory of pages. Each size class has its own, so that huge appends do not delay ordinary pages."""
 
-    def __init__(self, limits: Limits) -> None:
-        self._timeout_s = limits.write_timeout_s
-        self._shares = [_Share(limits.memory_budget // BUDGET_DIVISOR) for _ in SIZE_CLASSES]
+    def __init__(self, class_bytes: int, timeout_s: float) -> None:
+        """Create the budget. The pages of each size class may use ``class_bytes`` plus one page."""
+        self._timeout_s = timeout_s
+        self._shares = [_Share(class_bytes) for _ in SIZE_CLASSES]
         self._permits = WorkQueue(MAX_LOADS)
 
     @property
@@ -42,7 +40,7 @@ class PageBudget:
         """Wait until a page of ``size_bytes`` may be loaded. Load it and call ``charge`` inside the context.
 
         Raises:
-            Overloaded: The memory did not become free within the time after which stalled clients are disconnected.
+            Overloaded: The memory did not become free within ``timeout_s``.
         """
         share = self._shares[size_class(size_bytes)]
         try:
@@ -55,9 +53,28 @@ class PageBudget:
         except TimeoutError:
             raise Overloaded("too many large reads are in progress; retry later, or raise memory-budget") from None
 
+    async def fetch(self, read: Callable[[], Awaitable[Page | ReadRejected]]) -> Page | ReadRejected:
+        """Return the result of a read from another process, whose size is not known in advance.
+
+        If the budget is used up, drop the page, wait for memory, and read it again. Raises like ``reserve``.
+        """
+        result = await read()
+        if not isinstance(result, Page) or isinstance(result.records, _ChargedRecords):
+            return result
+        size = result.size
+        if size <= SMALL_PAGE_BYTES or not self._shares[size_class(size)].is_full:
+            self.charge(result)
+            return result
+        del result
+        async with self.reserve(size):
+            result = await read()
+            if isinstance(result, Page):
+                self.charge(result)
+            return result
+
     def charge(self, page: Page) -> None:
-        """Count a new page against the budget until the last reference to it, or to a copy of it, is dropped."""
-        if (size := page.size) > SMALL_PAGE_BYTES:
+        """Count a page against the budget until the last reference to it, or to a copy of it, is dropped."""
+        if (size := page.size) > SMALL_PAGE_BYTES and not isinstance(page.records, _ChargedRecords):
             page.records = _ChargedRecords(page.records, self._shares[size_class(size)])
 
 
@@ -69,8 +86,12 @@ class _Share:
         self._max_bytes = max_bytes
         self._released = asyncio.Event()
 
+    @property
+    def is_full(self) -> bool:
+        return self.held_bytes > self._max_bytes
+
     async def acquire(self, size_bytes: int) -> None:
-        while self.held_bytes >= self._max_bytes:
+        while self.is_full:
             self._released.clear()
             await self._released.wait()
         self.held_bytes += size_bytes

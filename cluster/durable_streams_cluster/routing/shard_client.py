@@ -10,6 +10,7 @@ need not be linearizable is served from the stream's tail cache if possible (``t
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -17,6 +18,7 @@ import msgspec
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.incarnation import IncarnationBinder
 from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadRejected, ReadStart, StreamInfo
+from durable_streams_cluster.api.page_budget import PageBudget
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown, Unavailable
@@ -81,7 +83,8 @@ class ShardClient:
             limits: The limits on the writes in flight to this shard, and their timeouts.
             metrics: The metrics of this process.
             is_only_shard: Whether the deployment has no other shard. Error messages then do not mention shards.
-            cache_bytes: The budget of the tail caches. The default is the budget of the whole process.
+            cache_bytes: The budget of the tail caches. The default is the budget of the whole process. The pages that
+                requests hold may use as much again.
             traceparent: Returns the W3C ``traceparent`` of the current span, if tracing is enabled.
             on_status_change: Called when ``is_connected``, the leader or the term may have changed.
         """
@@ -97,6 +100,7 @@ class ShardClient:
         self._reads = ReadCoalescer(self._read_upstream)
         cache_bytes = limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR if cache_bytes is None else cache_bytes
         self.tailers = TailerPool(self._follow, cache_bytes, metrics.delivery_sampler)
+        self._page_budget = PageBudget(cache_bytes // 2, limits.write_timeout_s)  # Two size classes can wait.
         self._links: dict[ClientLink, None] = {}
         """The connector's link, and its predecessors that still have writes or calls in flight."""
         self._link: ClientLink | None = None
@@ -200,7 +204,7 @@ class ShardClient:
             # The cache does not count messages, so only its empty page is known to be within a limit.
             if page is not None and (limit is None or not page.records):
                 return page
-        return await self._reads.read((path, at, max_bytes, limit))
+        return await self._page_budget.fetch(partial(self._reads.read, (path, at, max_bytes, limit)))
 
     def read_nowait(
         self, path: str, at: Offset | OffsetSentinel, max_bytes: int | None = None

@@ -84,6 +84,9 @@ from durable_streams_cluster.telemetry.supervisor import Task
 AFTER_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"
 """A path that sorts after all internal streams. A listing skips those streams by resuming after this path."""
 
+PAGE_BUDGET_DIVISOR = 16
+"""The pages of each size class that requests hold may use 1/N of the memory budget, where N is this number."""
+
 PAGE_CACHE_BUDGET_DIVISOR = 24
 """The page cache may use 1/N of the memory budget. Its pages count against ``PageBudget``, so it must be smaller."""
 
@@ -172,7 +175,7 @@ class LocalStreamService:
         self._pages = PageCache(limits.memory_budget // PAGE_CACHE_BUDGET_DIVISOR)
         self._page_builds = SingleFlight[PageKey, Page | None]()
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
-        self.page_budget = PageBudget(limits)
+        self.page_budget = PageBudget(limits.memory_budget // PAGE_BUDGET_DIVISOR, limits.write_timeout_s)
         # A write passes four stages in order: binding, prefix policies, owner quotas and fork resolution. Each stage
         # passes it on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota

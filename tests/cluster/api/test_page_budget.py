@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected
-from durable_streams_cluster.api.page_budget import BUDGET_DIVISOR
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import MIB, MIN_MEMORY_BUDGET, Limits
+from durable_streams_cluster.service.local import PAGE_BUDGET_DIVISOR
 from durable_streams_cluster.streams.commands import Delete, Trim
 from durable_streams_cluster.streams.outcomes import Appended, NotFound
 from tests.support.virtual_time_node import World, append, content, create, settle, start_node
@@ -16,7 +16,7 @@ from tests.support.virtual_time_node import World, append, content, create, sett
 pytestmark = pytest.mark.loop("virtual")
 
 LIMITS = Limits(memory_budget=MIN_MEMORY_BUDGET, max_inflight_bytes=16 * MIB)
-HUGE = b"x" * (MIN_MEMORY_BUDGET // BUDGET_DIVISOR)
+HUGE = b"x" * (MIN_MEMORY_BUDGET // PAGE_BUDGET_DIVISOR)
 """An append that uses up the budget of its size class."""
 
 

@@ -99,6 +99,21 @@ async def test_deferred_append_is_sent_within_a_tick_if_no_result_arrives() -> N
             assert isinstance(await write, Appended)
 
 
+async def test_large_read_waits_while_other_readers_hold_the_page_budget() -> None:
+    async with running_link(Limits(memory_budget=64 * MIB, max_inflight_bytes=16 * MIB)) as link:
+        body = bytes(4 * MIB)
+        await link.client.submit(append("s", body))
+        held = await link.client.read("s", START)
+        waiting = asyncio.create_task(link.client.read("s", START))
+        await asyncio.sleep(5)
+        assert isinstance(await link.client.read("s", OffsetSentinel.NOW), Page)
+        assert not waiting.done()
+        del held
+        page = await waiting
+        assert isinstance(page, Page)
+        assert page.content == body
+
+
 async def test_results_equal_those_of_the_local_service() -> None:
     async with running_link() as link:
         client, local = link.client, link.world.streams

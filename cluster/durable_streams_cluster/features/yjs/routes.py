@@ -14,7 +14,7 @@ from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamSe
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
-from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.features.yjs import paths
 from durable_streams_cluster.features.yjs.awareness import AwarenessHandler
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
@@ -41,8 +41,6 @@ from durable_streams_proto import lib0
 SNAPSHOT = "snapshot"
 REDIRECT_CACHE_CONTROL = b"private, max-age=5"
 """Cache policy of the redirect to the latest snapshot."""
-CHUNK_BYTES = 256 * KIB
-"""Size of the chunks in which a large response is sent."""
 
 Query = Mapping[str, str]
 
@@ -122,18 +120,6 @@ class YjsApi:
         read_request = requests.decode_read(to_read_query(query, "long-poll"), request.headers, principal)
         return await self._host.read(document.log_path, replace(read_request, reports_stream_id=True), request)
 
-    async def _send(self, request: Request, response: Response) -> Response | None:
-        """Send a response that may be large. A large body is sent in chunks, with backpressure."""
-        if len(response.body) <= CHUNK_BYTES:
-            return response
-        self._host.budget.check(CHUNK_BYTES)
-        await request.send({"type": "http.response.start", "status": 200, "headers": responses.frame_headers(response)})
-        for start in range(0, len(response.body), CHUNK_BYTES):
-            chunk = response.body[start : start + CHUNK_BYTES]
-            await request.send({"type": "http.response.body", "body": chunk, "more_body": True})
-        await request.send({"type": "http.response.body", "body": b""})
-        return None
-
     async def _redirect_to_snapshot(self, document: Document, query: Query) -> Response:
         """Redirect to the latest snapshot, or to the start of the stream if there is none (YJS-PROTOCOL 5.2)."""
         page = await self._streams.read(document.log_path, OffsetSentinel.START, 1)
@@ -144,7 +130,7 @@ class YjsApi:
         location = b"?" + urlencode({**query, "offset": offset}).encode()
         return Response(307, [*COMMON, (b"location", location), (b"cache-control", REDIRECT_CACHE_CONTROL)])
 
-    async def _read_snapshot(self, request: Request, document: Document, key: str) -> Response | None:
+    async def _read_snapshot(self, request: Request, document: Document, key: str) -> Response:
         """Return the snapshot with the given key as one update without a length prefix (YJS-PROTOCOL 5.3)."""
         try:
             offsets.parse(key)
@@ -164,7 +150,8 @@ class YjsApi:
         self._metrics.read_bytes += len(update)
         if selection is not None:
             await self._host.compressor.compress(response, selection, page, variant=SNAPSHOT)
-        return await self._send(request, response)
+        self._host.budget.check(len(response.body))
+        return response
 
 
 def _resolve(request: Request) -> tuple[str, Document]:
