@@ -258,6 +258,15 @@ async def clog_link(faults: FaultInjector) -> None:
 
 
 @fault(2)
+async def late_messages(faults: FaultInjector) -> None:
+    """Delay some messages from and to one node beyond every timeout. Later messages overtake them."""
+    node, rates = faults.pick_node(), faults.cluster.network.late_rate
+    links = [link for other in faults.others(node) for link in ((node.name, other.name), (other.name, node.name))]
+    rates.update(dict.fromkeys(links, faults.random.choice((0.05, 0.3, 1.0))))
+    await faults.undo_after(faults.random_duration_s(), lambda: [rates.pop(link, None) for link in links] and None)
+
+
+@fault(2)
 async def slow_networks(faults: FaultInjector) -> None:
     """Limit the bandwidth between one node and all others. The rates are low because the appends are tiny."""
     node, rates = faults.pick_node(), faults.cluster.network.bytes_per_s

@@ -32,6 +32,8 @@ SEND_QUEUES = {lane: SendQueue(lane, PeerLimits()) for lane in Lane}
 """Production send queues, used only to validate payloads. Nothing is added to them."""
 FAILURE_DETECTION_S = (1.0, 2.5)
 """Range of the time after which both ends detect that a connection is dead."""
+LATE_DELAY_S = (10.0, 14.0)
+"""Range of the delay of a late message. The longest timeout, that of a routed write, is 9 s in the simulation."""
 TRANSMIT_INTERVAL_S = 0.02
 """Interval at which a slow network transmits a slice of its backlog."""
 
@@ -159,12 +161,14 @@ class Network:
         """Blocked links, each with the number of faults that block it."""
         self.extra_latency_s: dict[Link, float] = {}
         """Extra latency per link, in seconds."""
+        self.late_rate: dict[Link, float] = {}
+        """The share of each link's messages that are delayed by ``LATE_DELAY_S``."""
         self.bytes_per_s: dict[Link, float] = {}
         """Bandwidth of the slow networks."""
         self.sent_bytes: Counter[Link] = Counter()
         self._last_arrival_s: dict[tuple[NodeId, NodeId, Lane], float] = {}
         self.digest = 0
-        self.counts = {"delivered": 0, "lost": 0, "duplicated": 0, "reordered": 0, "rejected": 0}
+        self.counts = {"delivered": 0, "lost": 0, "duplicated": 0, "reordered": 0, "late": 0, "rejected": 0}
 
     # ------------------------------------------------------------------------------------------------------ processes
 
@@ -336,7 +340,10 @@ class Network:
         conditions = self.conditions
         when = self._loop.now_s + conditions.min_latency_s + self._random.random() * conditions.jitter_s
         when += self.extra_latency_s.get(link, 0.0)
-        if conditions.reorder_rate and self._random.random() < conditions.reorder_rate:
+        if link in self.late_rate and self._random.random() < self.late_rate[link]:
+            when += self._random.uniform(*LATE_DELAY_S)
+            self.counts["late"] += 1
+        elif conditions.reorder_rate and self._random.random() < conditions.reorder_rate:
             when += self._random.random() * 4 * conditions.jitter_s
             self.counts["reordered"] += 1
         else:

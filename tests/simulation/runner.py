@@ -27,7 +27,7 @@ REQUIRED_COVERAGE = (
     *("unstable leaders", "figure eight", "contested elections", "voter crash in split vote"),
     *("graceful leadership transfers", "shutdown transfer", "graceful stop", "leader change"),
     *("slow disk", "stalled disk", "write stall", "write rejections", "disk error", "unsynced writes lost", "flush"),
-    *("message lost", "message duplicated", "message reordered", "log truncation", "log compaction"),
+    *("message lost", "message duplicated", "message reordered", "message late", "log truncation", "log compaction"),
     *("snapshot sent", "snapshot installed", "snapshot interrupted", "stepped down: quorum", "stepped down: disk"),
     *("SDK reply lost", "leased writer died", "paused writer fenced"),
     *("node added", "node removed", "replace node", "node replaced", "new address"),
@@ -44,7 +44,7 @@ REQUIRED_SHARDED_COVERAGE = (
     *("leader change", "snapshot installed", "node removed", "unknown outcome", "live read reconnected"),
     *("fork across shards", "fork of a fork across shards", "stale fork offset rejected"),
     *("graceful stop", "rejected: missing scope"),
-    *("streams listed", "request misrouted", "wake claimed", "ack rejected"),
+    *("streams listed", "request misrouted", "write delayed", "wake claimed", "ack rejected"),
     *("backup completed", "backup restored", "checkpoint discarded"),
     *("backup coordinator crashed", "crash after backup step"),
 )

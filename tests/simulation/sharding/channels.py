@@ -11,8 +11,12 @@ from random import Random
 from typing import TYPE_CHECKING
 from zlib import crc32
 
+import msgspec
+
 from durable_streams_cluster.config.schema import parse_address
+from durable_streams_cluster.routing import endpoint
 from durable_streams_cluster.routing.channel import MAX_FRAME_BYTES, Channel, Receiver
+from durable_streams_cluster.routing.messages import ClientMessage, Write
 
 if TYPE_CHECKING:
     from tests.simulation.sharding.process import ShardProcess
@@ -76,6 +80,8 @@ class SimChannel:
         delay_s = conditions.min_latency_s + random.random() * conditions.jitter_s
         if conditions.loss_rate and random.random() < conditions.loss_rate:
             delay_s += random.uniform(*RETRANSMIT_S)
+        if frame is not None and self._process.deployment.late_paths:
+            delay_s += sum(self._process.deployment.delay_if_late(path, random) for path in _written_paths(frame))
         self.other._receive(self._busy_until_s + delay_s + network.extra_latency_s.get(self.link, 0.0), frame)
 
     def _receive(self, arrival_s: float, frame: bytes | None) -> None:
@@ -104,6 +110,15 @@ class SimChannel:
                 network.digest = crc32(frame, crc32(b"%r" % now_s, network.digest))
                 receiver.on_frame(frame)
         self._schedule_delivery(0.0)
+
+
+def _written_paths(frame: bytes) -> list[str]:
+    """Return the paths of the writes in a frame, if it is a batch of a client's messages."""
+    try:
+        messages = msgspec.msgpack.decode(frame[endpoint._HEADER.size :], type=list[ClientMessage])
+    except msgspec.DecodeError:
+        return []
+    return [message.command.path for message in messages if isinstance(message, Write)]
 
 
 async def dial(process: "ShardProcess", shard: int, deployment_id: Callable[[], str], address: str) -> Channel:

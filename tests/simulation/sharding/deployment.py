@@ -12,6 +12,7 @@ from durable_streams_proto.slots import SlotMap
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults import FaultInjector
 from tests.simulation.loop import VirtualLoop
+from tests.simulation.network import LATE_DELAY_S
 from tests.simulation.node import Node, NodeProcess
 from tests.simulation.sharding.process import ShardProcess, SimDirectoryCache
 from tests.simulation.world import World
@@ -28,6 +29,9 @@ class Deployment(World):
         self.slots = SlotMap.even(len(member_counts))
         self.directory_caches: defaultdict[int, SimDirectoryCache] = defaultdict(SimDirectoryCache)
         """The copy of the directory in each data directory, by instance ID."""
+        self.late_paths: set[str] = set()
+        """The paths whose next write on a link is delayed beyond every timeout."""
+        self.last_late_arrival_s = 0.0
         self._step_waiters: dict[ForkStep, asyncio.Future[NodeProcess]] = {}
         for member_count in member_counts:
             cluster = Cluster(self, Random(random.getrandbits(62)), member_count)
@@ -45,6 +49,16 @@ class Deployment(World):
     def path_on(self, shard: int, name: str) -> str:
         """Return the first of the paths ``name-0``, ``name-1``, ... that belongs to ``shard``."""
         return next(path for number in count() if self.slots.shard_of(path := f"{name}-{number}") == shard)
+
+    def delay_if_late(self, path: str, random: Random) -> float:
+        """Return the extra delay of a write to ``path`` that is being sent on a link."""
+        if path not in self.late_paths:
+            return 0.0
+        self.late_paths.remove(path)
+        self.coverage["write delayed"] += 1
+        delay_s = random.uniform(*LATE_DELAY_S)
+        self.last_late_arrival_s = max(self.last_late_arrival_s, self.loop.now_s + delay_s)
+        return delay_s
 
     def pause_after(self, step: ForkStep) -> "asyncio.Future[NodeProcess]":
         """Pause the next process that takes ``step``, and return the future of that process.

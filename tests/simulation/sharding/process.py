@@ -37,7 +37,7 @@ class ShardProcess(NodeProcess):
     """A node's process with a router, and with links to and from the other shards."""
 
     def __init__(self, node: Node, deployment: "Deployment") -> None:
-        self._deployment = deployment
+        self.deployment = deployment
         super().__init__(node)
         self.channels: dict[SimChannel, None] = {}
         """This process's ends of the open connections."""
@@ -47,13 +47,13 @@ class ShardProcess(NodeProcess):
         return replace(
             super()._build_config(),
             assigned_shard=self.node.cluster.shard,
-            shards=self._deployment.slots.shard_count,
-            directory=tuple(parse_address(node.address) for node in self._deployment.clusters[0].nodes),
+            shards=self.deployment.slots.shard_count,
+            directory=tuple(parse_address(node.address) for node in self.deployment.clusters[0].nodes),
             machine=self.node.name.partition("n")[2],  # Nodes with the same number share a machine for the balancer.
         )
 
     def _build_peering(self, joined: JoinResult) -> Peering:
-        cache = self._deployment.directory_caches[joined.stored_identity.instance_id]
+        cache = self.deployment.directory_caches[joined.stored_identity.instance_id]
         return Peering(self.endpoint, joined, lambda shard, get_id: partial(dial, self, shard, get_id), cache)
 
     def _install_hooks(self) -> None:
@@ -64,7 +64,7 @@ class ShardProcess(NodeProcess):
 
     def _on_fork_step(self, step: ForkStep) -> None:
         if not self.ended:
-            self._deployment.on_fork_step(self, step)
+            self.deployment.on_fork_step(self, step)
 
     def kill(self) -> None:
         super().kill()

@@ -12,6 +12,7 @@ from tests.simulation.sharding.backup_workload import BackupWorkload
 from tests.simulation.sharding.deployment import Deployment
 from tests.simulation.sharding.faults import SHARD_FAULTS, SINGLE_NODE_FAULTS
 from tests.simulation.sharding.fork_workload import ForkWorkload
+from tests.simulation.sharding.late_write_workload import LateWriteWorkload
 from tests.simulation.sharding.routing_workload import RoutingWorkload, SlowPipeliningClient
 from tests.simulation.subscription_workload import SubscriptionWorkload
 
@@ -51,5 +52,6 @@ class ShardedWorld(Deployment):
             forks,
             BackupWorkload(self, 400, new_random(), forks.ledger),
             RejectedWorkload(self, 500, Random(f"rejected {seed}")),
+            LateWriteWorkload(self, 600, Random(f"late writes {seed}")),
         ]
         self.live_readers = [LiveReader(self, number, new_random(), random.choice(PLAIN_PATHS)) for number in range(2)]
