@@ -8,9 +8,10 @@ const [url, kind, tail] = process.argv.slice(2)
 /** Collect a stream's items. A live stream does not end, so stop at the item that completes the data. */
 async function collect(items, live, isLast) {
   const collected = []
-  for await (const item of items) {
-    collected.push(item)
-    if (live && isLast(item)) break
+  const reader = items.getReader() // Leaving a `for await` loop would make the client raise an uncaught error.
+  for (let next = await reader.read(); !next.done; next = await reader.read()) {
+    collected.push(next.value)
+    if (live && isLast(next.value)) break
   }
   return collected
 }

@@ -25,6 +25,8 @@ CATCH_UP_BYTES = 20 * MIB
 SETTINGS = ("--max-catch-up-bytes", str(CATCH_UP_BYTES), "--long-poll-timeout", "500ms")
 READ_METHODS = {"json": ("read_json", "read_json_batches"), "text": ("read_bytes", "read_text")}
 ITERATORS = {"json": ("iter_json", "iter_json_batches", "iter_events"), "text": ("bytes", "iter_text", "iter_events")}
+TLS = httpx.create_ssl_context()
+"""Shared by all clients, because loading the CAs takes longer than most reads."""
 NIGHTLY = pytest.mark.nightly(part="interop")
 SHAPES = [
     pytest.param(3, 10, id="tiny", marks=NIGHTLY),
@@ -63,7 +65,7 @@ def make_appends(kind: str, count: int, size: int) -> list[bytes]:
 def stored(base_url: str, kind: str, appends: list[bytes]) -> Iterator[tuple[str, str]]:
     """Yield the URL and the tail offset of a new stream."""
     url = f"{base_url}/v1/stream/{uuid.uuid4().hex}"
-    with httpx.Client(headers={"content-type": CONTENT_TYPES[kind]}, timeout=60) as http:
+    with httpx.Client(verify=TLS, headers={"content-type": CONTENT_TYPES[kind]}, timeout=60) as http:
         response = http.put(url).raise_for_status()
         for body in appends:
             response = http.post(url, content=body).raise_for_status()
@@ -109,7 +111,10 @@ def call(response: Any, method: str, kind: str) -> Any:
 
 def read_blocking(url: str, kind: str, method: str, live: Any) -> str:
     parts: list[Any] = []
-    with official.stream(url, offset="-1", live=live) as response:
+    with (
+        httpx.Client(verify=TLS, timeout=60) as http,
+        official.stream(url, offset="-1", live=live, client=http) as response,
+    ):
         result = call(response, method, kind)
         for item in [result] if method.startswith("read_") else result:
             parts += flatten(item)
@@ -120,7 +125,10 @@ def read_blocking(url: str, kind: str, method: str, live: Any) -> str:
 
 async def read_async(url: str, kind: str, method: str, live: Any) -> str:
     parts: list[Any] = []
-    async with official.astream(url, offset="-1", live=live) as response:
+    async with (
+        httpx.AsyncClient(verify=TLS, timeout=60) as http,
+        official.astream(url, offset="-1", live=live, client=http) as response,
+    ):
         result = call(response, method, kind)
         if method.startswith("read_"):
             return digest(kind, flatten(await result))

@@ -29,6 +29,8 @@ MAX_GZIP_MEMBERS = 1024
 """Bounds the work for a body that consists of empty members, which take only 20 bytes each."""
 
 _GZIP_LEVEL = 5
+_GZIP_PART_LEVEL = 1
+"""Streamed responses are large and cannot use zstd, so they trade some compression for CPU time."""
 _ZSTD_LEVEL = 3
 """Its window of 2 MiB is within the 8 MB that HTTP clients must support (RFC 9659)."""
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
@@ -137,7 +139,7 @@ def compress(body: bytes, selection: Selection) -> bytes | None:
     # zstd also serves as a probe for gzip, which is many times slower on incompressible data.
     compressed = zstd.compress(body, _ZSTD_LEVEL)
     if selection.is_part:
-        level = _GZIP_LEVEL if len(compressed) <= len(body) * MAX_COMPRESSED_FRACTION else 0
+        level = _GZIP_PART_LEVEL if len(compressed) <= len(body) * MAX_COMPRESSED_FRACTION else 0
         deflater = zlib.compressobj(level, wbits=-zlib.MAX_WBITS)
         return deflater.compress(body) + deflater.flush(zlib.Z_SYNC_FLUSH)
     if selection.coding == "gzip" and len(compressed) <= max_bytes:
