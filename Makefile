@@ -137,7 +137,7 @@ nightly-sharding: node $(VENV)/.nightly ## Several shards on real processes: the
 	$(NIGHTLY)
 
 nightly-interop: node ## Every read method of the official clients, compared with the reference server
-	$(NIGHTLY)
+	$(NIGHTLY) -n 2
 
 nightly-browser: node ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)

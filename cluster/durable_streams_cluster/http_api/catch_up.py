@@ -107,7 +107,7 @@ class CatchUpReads:
         if response.status == 200:
             if is_gzipped:
                 response.headers.append((b"content-encoding", b"gzip"))
-            response.send_body = _StreamedBody(self, path, first, last.next, is_gzipped=is_gzipped).send
+            response.send_body = _StreamedBody(self, path, read, first, last.next, is_gzipped=is_gzipped).send
         return response
 
     def _start_response(self, page: Page, read: ReadRequest, coding: str | None) -> Response:
@@ -122,9 +122,12 @@ class CatchUpReads:
 class _StreamedBody:
     """The body of a response that spans pages. It holds no page while it waits for the client or for a retry."""
 
-    def __init__(self, reads: CatchUpReads, path: str, first: Page, end: Offset, *, is_gzipped: bool) -> None:
+    def __init__(
+        self, reads: CatchUpReads, path: str, read: ReadRequest, first: Page, end: Offset, *, is_gzipped: bool
+    ) -> None:
         self._reads = reads
         self._path = path
+        self._allows_duplicates = read.allows_duplicates
         self._first: Page | None = first
         self._stream_id = first.stream_id
         self._position = first.start
@@ -172,6 +175,9 @@ class _StreamedBody:
         page = await reads.streams.read(self._path, self._position, max_bytes)
         if not isinstance(page, Page) or page.stream_id != self._stream_id:
             raise ResponseAborted  # The stream was trimmed or deleted.
+        if page.compacted_upto > end and self._allows_duplicates:
+            end = page.compacted_upto  # The compaction has merged the announced data with later appends.
+            self._end = replace(self._end, position=end)
         if page.compacted_upto > end or page.next.position <= self._position.position:
             raise ResponseAborted  # A compaction or an unsafe recovery has removed data that the headers announced.
         if page.next.position <= end:

@@ -88,6 +88,8 @@ class ReadRequest(msgspec.Struct, frozen=True):
     """Whether the response to a catch-up read holds only one page."""
     reports_stream_id: bool = False
     """Whether the response to a catch-up read has the Stream-Id header."""
+    allows_duplicates: bool = False
+    """Whether a catch-up read may return data from after its Stream-Next-Offset, which the client then reads again."""
 
     @property
     def reports_start(self) -> bool:

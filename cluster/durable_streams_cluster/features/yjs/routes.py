@@ -118,7 +118,8 @@ class YjsApi:
         if offset.endswith(f"_{SNAPSHOT}"):
             return await self._read_snapshot(request, document, offset.removesuffix(f"_{SNAPSHOT}"))
         read_request = requests.decode_read(to_read_query(query, "long-poll"), request.headers, principal)
-        return await self._host.read(document.log_path, replace(read_request, reports_stream_id=True), request)
+        read_request = replace(read_request, reports_stream_id=True, allows_duplicates=True)  # Updates are idempotent.
+        return await self._host.read(document.log_path, read_request, request)
 
     async def _redirect_to_snapshot(self, document: Document, query: Query) -> Response:
         """Redirect to the latest snapshot, or to the start of the stream if there is none (YJS-PROTOCOL 5.2)."""
