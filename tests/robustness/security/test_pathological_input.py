@@ -190,7 +190,7 @@ def probe(port: int, stop_file: Path) -> list[tuple[float, float]]:
 
 def raft_term(port: int) -> str:
     with urllib.request.urlopen(f"http://{LOOPBACK}:{port}/metrics", timeout=TIMEOUT_S) as response:
-        return str(re.findall(r"^durable_streams_raft_term (\S+)", response.read().decode(), re.MULTILINE)[0])
+        return str(re.findall(r"^durable_streams_raft_term(?:{.*})? (\S+)", response.read().decode(), re.MULTILINE)[0])
 
 
 @contextlib.asynccontextmanager
