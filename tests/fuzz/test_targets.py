@@ -15,10 +15,10 @@ import pytest
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.auth import jwt_verifier, policy
+from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.config import node, prefix_policies, sources
 from durable_streams_cluster.features.yjs import merge
 from durable_streams_cluster.http_api import caching, headers, paths, responses, sse
-from durable_streams_cluster.http_api.bodies import BodyBudget
 from durable_streams_cluster.http_server import connection
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.storage import codecs, data_dir, identity, keys
@@ -54,7 +54,7 @@ def off_by_one(find_end: Callable[..., object]) -> Callable[..., object]:
 
 
 def leaky(reserve: Callable[..., None]) -> Callable[..., None]:
-    return lambda self, size: reserve(self, size + 1)
+    return lambda self, principal, size, held=0: reserve(self, principal, size + 1, held=held)
 
 
 # Bugs that the targets must detect, as (target name, object to patch, attribute name, faulty replacement).
@@ -111,7 +111,7 @@ PLANTED_BUGS: list[tuple[str, object, str, object]] = [
         "is_busy",
         property(lambda self: self.active_exchange is not None and not self.active_exchange.more_body),
     ),
-    ("wire", BodyBudget, "reserve", leaky(BodyBudget.reserve)),
+    ("wire", FairCapacity, "reserve", leaky(FairCapacity.reserve)),
     ("splits", responses, "serialize_stored", lambda outcome: (204, b"")),
     ("ops", Connection, "_check_host", lambda self, version: self.transport.write(b"\r\n")),
 ]

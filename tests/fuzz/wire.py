@@ -239,7 +239,7 @@ def check_ops(data: bytes) -> None:
 def check_no_leaks(world: World) -> None:
     """Assert that the node is healthy and holds no resources for the closed connection."""
     assert not world.fatal
-    assert world.app._bodies._used_bytes == 0
+    assert world.app._bodies.used == 0
     assert not world.app.live._open_reads
     assert not any(world.metrics.live_readers.values())
     assert (world.driver.admission.pending_writes, world.driver.admission.inflight_bytes) == (0, 0)

@@ -56,10 +56,10 @@ async def test_truncated_body_stores_nothing() -> None:
         ):
             client = await server.connect_and_wait()
             client.send(partial_request)
-            await wait_until(lambda: world.app._bodies._used_bytes > 0 or not server.server.connections)
+            await wait_until(lambda: world.app._bodies.used > 0 or not server.server.connections)
             client.writer.close()
             await wait_until(lambda: not server.server.connections)
-        await wait_until(lambda: world.app._bodies._used_bytes == 0)
+        await wait_until(lambda: world.app._bodies.used == 0)
     assert response_offset(await head(world, "s")) == tail
     assert response_offset(await post(world, "s", "two")) == tail[:-1] + "6"
     assert summarize(await get(world, "s")) == (200, b"onetwo", False)

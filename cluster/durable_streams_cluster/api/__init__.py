@@ -8,6 +8,7 @@ Modules:
     shards: Calls between shards.
     future: The pending outcome of a write.
     incarnation: Binding of destructive writes to the incarnation of their stream.
+    write_shares: The share of each principal in the writes in flight.
     watch: Change notifications for live readers.
     live_cursor: The position of a live read, which every protocol uses.
     backpressure: Read backpressure, through a memory budget for unsent responses.

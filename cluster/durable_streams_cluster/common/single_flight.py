@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -45,7 +46,10 @@ class SingleFlight(Generic[KeyT, ResultT]):
                 flight.task.cancel()
                 if self._flights.get(key) is flight:
                     del self._flights[key]
-        return flight.task.result()
+        try:
+            return flight.task.result()
+        finally:
+            del flight  # Otherwise an exception and this frame would form a cycle that holds the task's input.
 
     def forget(self, key: KeyT) -> None:
         """Make later callers start a new task. The running one continues for the callers that it has."""
@@ -53,6 +57,10 @@ class SingleFlight(Generic[KeyT, ResultT]):
 
 
 def retrieve_exception(task: asyncio.Future[Any]) -> None:
-    """Mark the exception of a finished task as retrieved, because its callers may have been cancelled."""
-    if not task.cancelled():
+    """Retrieve the exception or the cancellation of a finished task that may have no caller left.
+
+    A cancelled task keeps its traceback until then. That often forms a cycle, which would hold the task's pages until
+    the next garbage collection.
+    """
+    with suppress(asyncio.CancelledError):
         task.exception()

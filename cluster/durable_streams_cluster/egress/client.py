@@ -17,6 +17,7 @@ import aiohttp
 import yarl
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.egress.allowlist import Target, is_public
 from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout, UpstreamUnreachable
 from durable_streams_cluster.egress.headers import RawHeaders
@@ -177,13 +178,13 @@ class _FilteringResolver(AbstractResolver):
 
     def __init__(self, *, allow_private: bool) -> None:
         self._allow_private = allow_private
-        self._lookup_permits = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
+        self._lookups = WorkQueue(MAX_CONCURRENT_LOOKUPS)
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
         """Return the allowed addresses of a host. Raises OSError if there are none."""
-        async with self._lookup_permits:
+        async with self._lookups.permit(0):
             addresses = await _resolve_in_thread(host, port, family)
         if self._allow_private:
             return addresses

@@ -9,7 +9,8 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from durable_streams_cluster.api.shards import CallServer
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.common.errors import Overloaded, ShuttingDown
+from durable_streams_cluster.common.errors import ShuttingDown
+from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.routing.calls import CallTable
 
@@ -29,7 +30,9 @@ class ControlHandlers(CallTable):
 
     def __init__(self, services: Sequence[ControlService], gateway: Principal) -> None:
         super().__init__()
-        self._open_bytes = 0
+        self._open_bytes = FairCapacity(
+            MAX_OPEN_BYTES, "too many requests of this gateway are in flight; retry the request later"
+        )
         self._on_idle: Callable[[], object] | None = None
         """Set once the link admits no further calls."""
         for register in services:
@@ -41,21 +44,17 @@ class ControlHandlers(CallTable):
         Those calls are left to finish within their timeouts, because an error would leave their outcome unknown.
         """
         self._on_idle = on_idle
-        if not self._open_bytes:
+        if not self._open_bytes.used:
             on_idle()
 
     async def handle_call(self, method: str, request: bytes) -> bytes:
         """Admit and execute a call, and return its response."""
         self._admit(request)
-        cost_bytes = len(request) + CALL_OVERHEAD_BYTES
-        if self._open_bytes + cost_bytes > MAX_OPEN_BYTES:
-            raise Overloaded("too many requests of this gateway are in flight; retry the request later")
-        self._open_bytes += cost_bytes
         try:
-            return await super().handle_call(method, request)
+            with self._open_bytes.hold(len(request) + CALL_OVERHEAD_BYTES):
+                return await super().handle_call(method, request)
         finally:
-            self._open_bytes -= cost_bytes
-            if self._on_idle is not None and not self._open_bytes:
+            if self._on_idle is not None and not self._open_bytes.used:
                 self._on_idle()
 
     def handle_stream(self, method: str, request: bytes) -> AsyncGenerator[bytes, None]:

@@ -20,6 +20,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
+from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
@@ -61,6 +62,9 @@ class FollowRegistry:
         self._limits = limits
         self._live_readers = metrics.live_readers
         self._live_readers[READER_MODE] = 0
+        self._reads = FairCapacity(
+            MAX_READS_PER_NODE, f"too many live reads on this node: the limit is {MAX_READS_PER_NODE}"
+        )
         self._anonymous_reads = 0
         self.budget = budget
         self.metrics = metrics
@@ -95,11 +99,9 @@ class FollowRegistry:
         is_anonymous = principal.is_anonymous and principal is not UNRESTRICTED_PRINCIPAL
         if reads_of_call >= MAX_READS_PER_CALL:
             raise Overloaded(f"too many live reads on one call: the limit is {MAX_READS_PER_CALL}")
-        if self._live_readers[READER_MODE] >= MAX_READS_PER_NODE:
-            raise Overloaded(f"too many live reads on this node: the limit is {MAX_READS_PER_NODE}")
         if is_anonymous and reads_of_call and self._anonymous_reads >= MAX_ANONYMOUS_READS:
             raise Overloaded(f"too many live reads without credentials: the limit is {MAX_ANONYMOUS_READS}")
-        with principal.live_read():
+        with self._reads.hold(), principal.live_read():
             self._live_readers[READER_MODE] += 1
             self._anonymous_reads += is_anonymous
             try:

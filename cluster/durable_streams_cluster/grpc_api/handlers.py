@@ -1,6 +1,5 @@
 """Handlers of the ``Streams`` RPCs. They apply the same validation and authorization as the HTTP API."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -335,5 +334,4 @@ class StreamsHandlers:
         """Call ``decode``, in a thread if the body is large, so that it does not block the event loop."""
         if size <= MAX_INLINE_DECODE_BYTES:
             return decode()
-        async with self._decode_queue.permit(size):
-            return await asyncio.to_thread(decode)
+        return await self._decode_queue.run_in_thread(size, decode)

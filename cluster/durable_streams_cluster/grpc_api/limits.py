@@ -19,7 +19,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
-from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
+from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
 from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
 from durable_streams_cluster.grpc_api.fields import decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
@@ -73,8 +74,12 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         self._relay = relay
         self._large_methods = large_methods
         self._send_with_timeout = send_with_timeout
-        self._max_slow_requests = limits.unfinished_bytes // limits.message_bytes + 1
-        self._slow_requests = 0
+        self._calls = FairCapacity(GRPC_CALLS, "too many calls are open; nothing was stored")
+        """The calls with credentials. gRPC itself limits the number of all calls."""
+        self._slow_requests = FairCapacity(
+            limits.unfinished_bytes // limits.message_bytes + 1,
+            "too many requests are arriving slowly; nothing was stored",
+        )
         self._unauthenticated_calls = 0
         self._unauthenticated_unsent_bytes = 0
         self._handlers: dict[str, _Handler] = {}
@@ -113,7 +118,8 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             connection.begin_call(is_authenticated=has_credentials)
             try:
                 if has_credentials:
-                    return await self._call(method, _CallContext(context, method, connection))
+                    with self._calls.hold():
+                        return await self._call(method, _CallContext(context, method, connection))
                 return await self._call_unauthenticated(method, context, connection)
             finally:
                 connection.end_call()
@@ -123,13 +129,15 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             await self._runner.reject(method.label, context, error)
 
     async def _authenticate(self, method: "_Method", context: Context) -> bool:
-        """Return whether the call has valid credentials. Unless the method is public, raise if it has no principal."""
+        """Set the current principal, and return whether it has credentials. Only a public method may lack one."""
         try:
-            return not (await self._runner.read_caller(context).authenticate()).is_anonymous
+            principal = await self._runner.read_caller(context).authenticate()
         except (BadRequest, ClusterError):
             if method.is_public:
                 return False
             raise
+        current_principal.set(principal.owner())
+        return not principal.is_anonymous
 
     async def _call_unauthenticated(self, method: "_Method", context: Context, connection: RelayedConnection) -> Any:
         # A connection's first call is always admitted, so that a flood cannot fail a load balancer's health check.
@@ -186,20 +194,12 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
 
     async def _read_request(self, context: "_CallContext", *, has_credentials: bool) -> Any:
         read_task = asyncio.ensure_future(context.read())
-        # The relay bounds the requests of callers without credentials, so they take no permit from the others.
-        permits = 1 if has_credentials else 0
         try:
             await asyncio.wait({read_task}, timeout=SLOW_REQUEST_THRESHOLD_S)
             if not read_task.done():
-                if self._slow_requests + permits > self._max_slow_requests:
-                    await context.abort(
-                        grpc.StatusCode.RESOURCE_EXHAUSTED, "too many requests are arriving slowly; nothing was stored"
-                    )
-                self._slow_requests += permits
-                try:
+                # The relay bounds the requests of callers without credentials, so they take no permit from the others.
+                with self._slow_requests.hold(1 if has_credentials else 0):
                     await asyncio.wait({read_task}, timeout=SLOW_REQUEST_TIMEOUT_S)
-                finally:
-                    self._slow_requests -= permits
             if not read_task.done():
                 await context.abort(
                     grpc.StatusCode.DEADLINE_EXCEEDED, f"the request did not arrive within {SLOW_REQUEST_TIMEOUT_S:g} s"

@@ -14,6 +14,7 @@ import socket
 from collections.abc import Callable
 from typing import cast
 
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits, UnauthenticatedLimits
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.net.listener import Acceptor, listen
@@ -44,6 +45,8 @@ class GrpcRelay:
         self._end_calls = end_calls
         self.unauthenticated = UnauthenticatedPool(UnauthenticatedLimits.for_grpc(limits))
         self.connections: set[RelayedConnection] = set()
+        self.shares = FairCapacity(limits.connections, "too many connections are open; nothing was stored")
+        """The authenticated connections, each charged to the principal of its first call with credentials."""
         self.by_peer: dict[str, RelayedConnection] = {}
         """The connections, by the value of ``context.peer()`` in their calls."""
         self.read_buffer = memoryview(bytearray(READ_BYTES))
@@ -103,6 +106,9 @@ class GrpcRelay:
 
     def remove(self, connection: "RelayedConnection") -> None:
         """Stop counting a connection against the limit."""
+        if connection.principal is not None:
+            self.shares.release(connection.principal)
+            connection.principal = None
         self.connections.discard(connection)
         self.unauthenticated.discard(connection)
         if self.by_peer.get(connection.peer) is connection:
@@ -149,6 +155,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     Attributes:
         peer: The address under which gRPC knows this connection.
+        principal: The principal whose share the connection counts against, if any.
         unfinished_bytes: Bytes that were forwarded to gRPC and have not reached a handler as a message, plus the
             requests that the handlers of calls without credentials still hold.
         unauthenticated_calls: The number of open calls without credentials.
@@ -169,6 +176,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
         self._initial_permits = relay.unauthenticated.limits.initial_permits
         self._open_calls = self._rejected_calls = 0
         self.peer = ""
+        self.principal: str | None = None
         self.unfinished_bytes = 0
         self.unauthenticated_calls = 0
 
@@ -219,13 +227,20 @@ class RelayedConnection(asyncio.BufferedProtocol):
     # --- Called by the interceptor.
 
     def begin_call(self, *, is_authenticated: bool) -> None:
-        """Record a new call. The first one with valid credentials lifts the budget of unauthenticated connections."""
-        self._open_calls += 1
+        """Record a new call. The first one with valid credentials lifts the budget of unauthenticated connections.
+
+        Raises:
+            Overloaded: The current principal has used up its share of the connections. The call is not recorded.
+        """
         if is_authenticated and not self._is_authenticated:
+            if (principal := current_principal.get()) is not None and self in self._relay.connections:
+                self._relay.shares.reserve(principal)
+                self.principal = principal
             self._is_authenticated = True
             self._relay.unauthenticated.discard(self)
             self._relay.unfinished_bytes += self.unfinished_bytes
             self.set_allowance(math.inf)
+        self._open_calls += 1
 
     def end_call(self) -> None:
         """Record the end of a call. Without calls, gRPC holds no messages."""

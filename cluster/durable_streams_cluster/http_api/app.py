@@ -25,6 +25,7 @@ from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.asgi import Message, Receive, Scope, Send
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.common.version import __version__
@@ -32,7 +33,7 @@ from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, event_source, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
-from durable_streams_cluster.http_api.bodies import BodyBudget, BodyDecompressor
+from durable_streams_cluster.http_api.bodies import BodyDecompressor
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.conditions import TAIL_CONDITIONS, Conditions
@@ -69,6 +70,7 @@ _STREAM_ROUTES: Mapping[str, str] = {
     "DELETE": "stream.delete",
 }
 """Route names by method."""
+_TOO_MANY_BODIES = "too many request bytes in flight; nothing was stored"
 
 T = TypeVar("T")
 
@@ -122,8 +124,9 @@ class HttpApp:
         self._path_cache = PathCache[bytes, str](partial(paths.decode_url_path, max_bytes=limits.max_path_bytes))
         self._decode_queue = WorkQueue()
         """Keeps large bodies from occupying the default thread pool and competing with the event loop for the GIL."""
-        self._bodies = BodyBudget(limits.max_inflight_bytes)
-        self._unauthenticated_bodies = BodyBudget(limits.max_append_bytes)
+        self._bodies = FairCapacity(limits.max_inflight_bytes, _TOO_MANY_BODIES)
+        """The bytes of the request bodies that are being received or decoded."""
+        self._unauthenticated_bodies = FairCapacity(limits.max_append_bytes, _TOO_MANY_BODIES)
         self.compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
         self.budget = budget
@@ -234,6 +237,7 @@ class HttpApp:
         authorize(principal)
         if route.conditions is not None:
             route.conditions.check(request.method, request.query, request.headers)
+        current_principal.set(principal.owner())
         try:
             handling = route.handle(request, target, principal)
             response = await self.auth.cancel_on_revocation(principal, authorize, handling)
@@ -375,15 +379,10 @@ class HttpApp:
         if len(body) <= INLINE_DECODE_BYTES:
             return decode(*args)
         # Bodies can queue up for a thread, so they count against the in-flight limit until they are decoded.
-        budget = self._body_budget(principal)
-        budget.reserve(len(body))
-        try:
-            async with self._decode_queue.permit(len(body)):
-                return await asyncio.to_thread(decode, *args)
-        finally:
-            budget.release(len(body))
+        with self._body_budget(principal).hold(len(body)):
+            return await self._decode_queue.run_in_thread(len(body), partial(decode, *args))
 
-    def _body_budget(self, principal: Principal) -> BodyBudget:
+    def _body_budget(self, principal: Principal) -> FairCapacity:
         return self._unauthenticated_bodies if principal.is_anonymous and self.auth.is_enabled else self._bodies
 
     async def read_body(self, request: Request, principal: Principal, *, is_forwarded: bool = False) -> bytes:
@@ -400,7 +399,7 @@ class HttpApp:
         self.auth.charge(principal, append_bytes=len(body))
         return body
 
-    async def _receive_body(self, headers: Headers, receive: Receive, budget: BodyBudget) -> bytes:
+    async def _receive_body(self, headers: Headers, receive: Receive, budget: FairCapacity) -> bytes:
         content_length = headers.get(b"content-length")
         if content_length is not None:
             validation.check_body_size(int(content_length), self._limits)
@@ -418,7 +417,7 @@ class HttpApp:
                 validation.check_body_size(len(body), self._limits)
                 return body
         chunks = []
-        reserved_bytes = 0
+        principal, reserved_bytes = current_principal.get(), 0
         try:
             async with asyncio.timeout(self._limits.body_timeout_s) as timeout:
                 if message is None:
@@ -426,7 +425,7 @@ class HttpApp:
                 while True:
                     chunk: bytes = message.get("body", b"")
                     validation.check_body_size(reserved_bytes + len(chunk), self._limits)
-                    budget.reserve(len(chunk))
+                    budget.reserve(principal, len(chunk), held=reserved_bytes)
                     reserved_bytes += len(chunk)
                     chunks.append(chunk)
                     if message["type"] != "http.request" or not message.get("more_body", False):
@@ -436,7 +435,7 @@ class HttpApp:
         except TimeoutError:
             raise BadRequest("body", "was not received within the timeout", "body_timeout") from None
         finally:
-            budget.release(reserved_bytes)
+            budget.release(principal, reserved_bytes)
         if message["type"] != "http.request":
             raise BadRequest("body", "is incomplete: the client disconnected")
         return b"".join(chunks)

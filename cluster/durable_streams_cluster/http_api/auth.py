@@ -105,9 +105,13 @@ class HttpAuthenticator:
 
 
 def mark_authenticated(scope: Mapping[str, Any], principal: Principal) -> None:
-    """Exempt the request's connection from the budget for unauthenticated clients, if it has credentials."""
+    """Exempt the request's connection from the budget for unauthenticated clients, if it has credentials.
+
+    Raises:
+        Overloaded: The principal has used up its share of the connections.
+    """
     if ON_AUTHENTICATED_KEY in scope and not principal.is_anonymous:
-        scope[ON_AUTHENTICATED_KEY]()
+        scope[ON_AUTHENTICATED_KEY](principal.owner())
 
 
 def extract_credentials(

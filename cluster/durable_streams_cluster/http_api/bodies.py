@@ -1,37 +1,16 @@
-"""The memory budget of request bodies, and their decompression within it."""
+"""Decompression of request bodies within their memory budget."""
 
 import asyncio
 
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.codings import gunzip
 
 INLINE_GUNZIP_BYTES = SIZE_CLASS_LIMITS[0]
 """Content up to this size is decompressed on the event loop."""
-
-
-class BodyBudget:
-    """A limit on the total size of the request bodies that are being received or decoded."""
-
-    def __init__(self, max_bytes: int) -> None:
-        self._max_bytes = max_bytes
-        self._used_bytes = 0
-
-    def reserve(self, size: int, *, held_bytes: int = 0) -> None:
-        """Reserve ``size`` bytes, or raise Overloaded. The caller must release them.
-
-        A request may exceed the limit while it is the only one. ``held_bytes`` is what it has reserved already.
-        """
-        if self._used_bytes > held_bytes and self._used_bytes + size > self._max_bytes:
-            raise Overloaded("too many request bytes in flight; nothing was stored")
-        self._used_bytes += size
-
-    def release(self, size: int) -> None:
-        """Return reserved bytes."""
-        self._used_bytes -= size
 
 
 class BodyDecompressor:
@@ -48,7 +27,7 @@ class BodyDecompressor:
         self._auth = auth
         self._queue = WorkQueue()
 
-    async def decompress(self, body: bytes, principal: Principal, budget: BodyBudget) -> bytes:
+    async def decompress(self, body: bytes, principal: Principal, budget: FairCapacity) -> bytes:
         """Return the content of a gzip body, and charge it to the principal's append rate limit.
 
         The charge is at least the size of the body. An invalid body is charged for the content that it is known to
@@ -60,30 +39,25 @@ class BodyDecompressor:
         """
         size = len(body)
         limits = [limit for limit in SIZE_CLASS_LIMITS if size <= limit < self._max_bytes]
-        budget.reserve(len(body))
         try:
-            for limit in (*limits, self._max_bytes):
-                content = await self._gunzip(body, limit, principal, budget)
-                if content is not None:
-                    break
-                size = limit
+            with budget.hold(len(body)):
+                for limit in (*limits, self._max_bytes):
+                    content = await self._gunzip(body, limit, principal, budget)
+                    if content is not None:
+                        break
+                    size = limit
         except BadRequest:
             self._auth.charge(principal, append_bytes=size)
             raise
-        finally:
-            budget.release(len(body))
         self._auth.charge(principal, append_bytes=size if content is None else max(len(body), len(content)))
         if content is None:
             raise BadRequest("body", f"is larger than {self._max_bytes} bytes after decompression", TOO_LARGE)
         return content
 
-    async def _gunzip(self, body: bytes, max_bytes: int, principal: Principal, budget: BodyBudget) -> bytes | None:
+    async def _gunzip(self, body: bytes, max_bytes: int, principal: Principal, budget: FairCapacity) -> bytes | None:
         if max_bytes <= INLINE_GUNZIP_BYTES:
             return gunzip(body, max_bytes)
         async with self._queue.permit(max_bytes):
             self._auth.check_append_bytes(principal)  # Its earlier bodies in the queue may have used up the limit.
-            budget.reserve(max_bytes, held_bytes=len(body))
-            try:
+            with budget.hold(max_bytes, held=len(body)):
                 return await asyncio.to_thread(gunzip, body, max_bytes)
-            finally:
-                budget.release(max_bytes)

@@ -1,9 +1,10 @@
 """Compression of complete responses, in threads and once for all readers of a page."""
 
-import asyncio
+from functools import partial
 from typing import Protocol
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, codings
 from durable_streams_cluster.http_api.codings import CODINGS, Selection
@@ -37,7 +38,7 @@ class ResponseCompressor:
     def __init__(self, budget: ResponseBudget) -> None:
         self._budget = budget
         self._queue = WorkQueue()
-        self._in_flight: dict[tuple[int, str, Selection], asyncio.Future[_Result]] = {}
+        self._in_flight = SingleFlight[tuple[int, str, Selection], _Result]()
         """Keyed by the ``id`` of the source (without one, of the body), the variant and the selection."""
 
     async def negotiate(self, response: Response, accept_encoding: bytes | None) -> Response:
@@ -66,26 +67,21 @@ class ResponseCompressor:
             is_compressed = False
         else:
             key = (id(response.body if source is None else source), variant, selection)
-            task = self._in_flight.get(key)
-            if task is None:
-                self._budget.check(len(response.body))
-                self._budget.unsent_bytes += len(response.body)
-                task = self._in_flight[key] = asyncio.ensure_future(self._run(key, response.body, source))
+            result = self._in_flight.run(key, partial(self._run, response.body, selection, source, variant))
             response.body = b""  # Otherwise each waiting reader could hold a copy that the budget does not count.
-            response.body, is_compressed = await asyncio.shield(task)
+            response.body, is_compressed = await result
         self._budget.check(len(response.body))
         if is_compressed:
             response.headers.append((b"content-encoding", selection.coding.encode()))
         return response
 
-    async def _run(self, key: tuple[int, str, Selection], body: bytes, source: BodySource | None) -> _Result:
-        _, variant, selection = key
+    async def _run(self, body: bytes, selection: Selection, source: BodySource | None, variant: str) -> _Result:
+        self._budget.check(len(body))
+        self._budget.unsent_bytes += len(body)
         try:
-            async with self._queue.permit(len(body)):
-                compressed = await asyncio.to_thread(codings.compress, body, selection)
+            compressed = await self._queue.run_in_thread(len(body), partial(codings.compress, body, selection))
         finally:
             self._budget.unsent_bytes -= len(body)
-            del self._in_flight[key]
         if source is not None:
             _cache(source, variant + selection.coding, compressed or _INCOMPRESSIBLE)
         return (body, False) if compressed is None else (compressed, True)

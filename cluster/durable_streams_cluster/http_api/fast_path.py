@@ -21,6 +21,7 @@ from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.asgi import Receive, Scope, Send
 from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.http_api import headers as h
@@ -67,6 +68,10 @@ class FastRequest(Protocol):
         """Let an ASGI application stream a 200 response. Close the connection if it does not complete it."""
         ...
 
+    def cancel_on_disconnect(self, task: asyncio.Task[None]) -> None:
+        """Cancel the task that serves this read if the client disconnects."""
+        ...
+
     def fail(self, error: Exception) -> None:
         """Log the error and respond with 500 and the request ID of the log record."""
         ...
@@ -101,9 +106,13 @@ class FastPath:
 
     def begin(self, request: FastRequest) -> bool:
         """Accept the request and respond now or later, or return False without side effects to fall back to ASGI."""
-        if request.method == "POST":
-            return self._begin_append(request)
-        return request.method == "GET" and self._begin_read(request)
+        try:
+            if request.method == "POST":
+                return self._begin_append(request)
+            return request.method == "GET" and self._begin_read(request)
+        finally:
+            if self._auth.is_enabled:
+                current_principal.set(None)  # The context belongs to the connection, not to the request.
 
     def _authorize(self, request: FastRequest, operation: Operation, path: str) -> Principal | None:
         """Return the authorized principal, or None if it is not cached, because authentication may have to wait."""
@@ -114,6 +123,7 @@ class FastPath:
         if principal is not None:
             mark_authenticated(scope, principal)
             principal.check(operation, path)
+            current_principal.set(principal.owner())
         return principal
 
     # ------------------------------------------------------------------------------------------------------- appends
@@ -205,6 +215,7 @@ class FastPath:
             self._record_read_latency(started_ns)
             return True
         task = asyncio.ensure_future(self._read_and_respond(request, path, read, result, started_ns))
+        request.cancel_on_disconnect(task)
         self._read_tasks.add(task)
         task.add_done_callback(self._read_tasks.discard)
         return True

@@ -28,11 +28,11 @@ from durable_streams_cluster.http_api.requests import ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.telemetry.metrics import Metrics
 
-SetDisconnectCallback = Callable[[Callable[[], None] | None], None]
-"""Sets or clears the function to call when the client disconnects. If it already has, the call is immediate."""
+WATCH_DISCONNECT_KEY = "durable-streams.watch_disconnect"
+"""The ASGI scope key for a function that makes the server watch the connection, and cancel the read when it closes.
 
-ON_DISCONNECT_KEY = "durable-streams.on_disconnect"
-"""The ASGI scope key for a ``SetDisconnectCallback``. Without one, a live read needs a task that calls ``receive``."""
+On a server without one, a live read needs a task that calls ``receive``.
+"""
 
 CLOSED_POLL_BURST = 4
 """The number of "closed" responses per host and stream that are sent immediately, as PROTOCOL 5.7 requires."""
@@ -268,7 +268,7 @@ class _Reader(LiveCursor):
         "_mode",
         "_open_reads",
         "_receive",
-        "_set_disconnect_callback",
+        "_watch_disconnect",
         "is_disconnected",
     )
 
@@ -284,7 +284,7 @@ class _Reader(LiveCursor):
     ) -> None:
         super().__init__(streams, path, request.at, request.limit)
         self.is_disconnected = False
-        self._set_disconnect_callback: SetDisconnectCallback | None = http_request.scope.get(ON_DISCONNECT_KEY)
+        self._watch_disconnect: Callable[[], None] | None = http_request.scope.get(WATCH_DISCONNECT_KEY)
         self._receive = http_request.receive
         self._open_reads = open_reads
         self._metrics = metrics
@@ -295,15 +295,13 @@ class _Reader(LiveCursor):
         super().__enter__()
         self._open_reads[id(self)] = self
         self._metrics.live_readers[self._mode] += 1
-        if self._set_disconnect_callback is not None:
-            self._set_disconnect_callback(self._on_disconnect)
+        if self._watch_disconnect is not None:
+            self._watch_disconnect()
         else:
             self._disconnect_task = asyncio.ensure_future(self._wait_for_disconnect())
         return self
 
     def __exit__(self, *exc: object) -> None:
-        if self._set_disconnect_callback is not None:
-            self._set_disconnect_callback(None)
         if self._disconnect_task is not None:
             self._disconnect_task.cancel()
         self._metrics.live_readers[self._mode] -= 1
@@ -313,9 +311,6 @@ class _Reader(LiveCursor):
     async def _wait_for_disconnect(self) -> None:
         while (await self._receive())["type"] != "http.disconnect":
             pass
-        self._on_disconnect()
-
-    def _on_disconnect(self) -> None:
         self.is_disconnected = True
         self.cancel()
 

@@ -5,10 +5,12 @@ The functions are pure. :class:`PageRenderer` encodes a large page incrementally
 
 import asyncio
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import msgspec
 
 from durable_streams_cluster.api.interface import ListedStream, Listing, OffsetSentinel, Page
+from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, responses
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
@@ -30,7 +32,7 @@ class PageRenderer:
     """Renders a large page without blocking the event loop, once for all concurrent readers."""
 
     def __init__(self) -> None:
-        self._in_flight: dict[tuple[int, Encode], asyncio.Future[None]] = {}
+        self._in_flight = SingleFlight[tuple[int, Encode], None]()
         """Keyed by the page's ``id`` and the encoder."""
         self._queue = WorkQueue(MAX_RENDERS)
 
@@ -38,18 +40,12 @@ class PageRenderer:
         """Wait until the page is rendered. Return at once if it is small enough to render inline."""
         if page.size <= INLINE_RENDER_BYTES:
             return
-        task = self._in_flight.get((id(page), encode))
-        if task is None:
-            task = self._in_flight[id(page), encode] = asyncio.ensure_future(self._render(page, encode))
-        await asyncio.shield(task)
+        await self._in_flight.run((id(page), encode), partial(self._render, page, encode))
 
     async def _render(self, page: Page, encode: Encode) -> None:
-        try:
-            async with self._queue.permit(page.size):
-                for _ in encode(page):
-                    await asyncio.sleep(0)
-        finally:
-            del self._in_flight[id(page), encode]
+        async with self._queue.permit(page.size):
+            for _ in encode(page):
+                await asyncio.sleep(0)
 
 
 def response_head(

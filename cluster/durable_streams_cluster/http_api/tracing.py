@@ -1,5 +1,6 @@
 """OpenTelemetry tracing of HTTP requests: one span per request, the parent of the work it causes in this process."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -81,6 +82,10 @@ class _TracedRequest:
         self._request.respond(status, headers, body)
         _record_status(self._span, status)
         self._span.end()
+
+    def cancel_on_disconnect(self, task: asyncio.Task[None]) -> None:
+        self._request.cancel_on_disconnect(task)
+        task.add_done_callback(lambda _: self._span.end() if self._span.is_recording() else None)
 
     def acknowledge(self, status: int, header_lines: bytes) -> None:
         self._request.acknowledge(status, header_lines)

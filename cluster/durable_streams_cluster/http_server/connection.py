@@ -22,6 +22,7 @@ from uvicorn.protocols.utils import get_local_addr, get_remote_addr, is_ssl
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits, max_lingering
 from durable_streams_cluster.http_api.app import reject_origin
 from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICATED_KEY, certificate_names
@@ -92,6 +93,8 @@ class SharedState(ResponseState):
         """The origins that CORS allows. None allows all."""
         self.metrics = metrics
         self.connections: set[Connection] = set()
+        self.shares = FairCapacity(limits.max_connections, "too many connections are open")
+        """The authenticated connections, each charged to the principal of its first request with credentials."""
         self.tasks: set[asyncio.Task[None]] = set()
         """The running ASGI requests."""
         self.total_requests = 0
@@ -215,6 +218,7 @@ class Connection(asyncio.Protocol):
             ``MAX_AWAITED_BODY_BYTES``.
         valid_host: The last ``Host`` value that passed validation. Most connections send only one.
         is_unauthenticated: Whether the connection still draws on the budget of unauthenticated connections.
+        principal: The principal whose share the connection counts against, if any.
         backlog: Input that waits for a permit.
         is_request_waiting: Whether ``active_exchange`` waits for a permit.
     """
@@ -241,6 +245,7 @@ class Connection(asyncio.Protocol):
         "parser",
         "pending_exchange",
         "pipeline",
+        "principal",
         "queued_headers",
         "repeated_headers",
         "server_state",
@@ -283,6 +288,7 @@ class Connection(asyncio.Protocol):
         self.tls_drain: TlsDrainMonitor | None = None
         self.connection_scope: dict[str, Any] = {}
         self.is_unauthenticated = False
+        self.principal: str | None = None
         self.initial_permits = server_state.unauthenticated.limits.initial_permits
         self.backlog = bytearray()
         self.is_request_waiting = False
@@ -334,6 +340,8 @@ class Connection(asyncio.Protocol):
         state = self.server_state
         state.connections.discard(self)
         state.unauthenticated.discard(self)
+        if self.principal is not None:
+            state.shares.release(self.principal)
         state.set_unsent_bytes(self, 0)
         state.lingering.discard(self)
         if state.draining and not state.connections:
@@ -543,8 +551,12 @@ class Connection(asyncio.Protocol):
 
     # --- The budget of unauthenticated connections.
 
-    def _on_authenticated(self) -> None:
-        if self.is_unauthenticated:
+    def _on_authenticated(self, principal: str | None) -> None:
+        """Move the connection to the principal's share. If that raises Overloaded, the connection remains evictable."""
+        if self.is_unauthenticated and not self.transport.is_closing():
+            if principal is not None:
+                self.server_state.shares.reserve(principal)
+                self.principal = principal
             self.is_unauthenticated = False
             self.connection_scope.pop(ON_AUTHENTICATED_KEY, None)
             self.server_state.unauthenticated.discard(self)
@@ -646,6 +658,7 @@ class Connection(asyncio.Protocol):
             app, needs_asgi = reject_origin, True
         if needs_asgi or self.fast_path is None or not self.fast_path(exchange):
             task = self.loop.create_task(exchange.run_asgi(app))
+            exchange.cancel_on_disconnect(task)
             self.server_state.tasks.add(task)
             task.add_done_callback(self.server_state.tasks.discard)
 

@@ -19,10 +19,11 @@ import msgspec
 from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
+from durable_streams_cluster.common.single_flight import retrieve_exception
 from durable_streams_cluster.http_api.cors import restrict_origin
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.headers import COMMON
-from durable_streams_cluster.http_api.live import ON_DISCONNECT_KEY
+from durable_streams_cluster.http_api.live import WATCH_DISCONNECT_KEY
 from durable_streams_cluster.http_api.push import PUSH_KEY
 
 App = Callable[[Any, Any, Any], Awaitable[None]]
@@ -107,6 +108,7 @@ class Exchange(msgspec.Struct, eq=False):
         bodiless: Whether the response has no content, whatever its content-length says (RFC 9110 6.4.1).
         is_body_declined: Whether the client expected ``100 Continue`` and received the final response instead.
         receiver: The event that ``receive`` waits for. Most small requests never need one.
+        task: The task that serves a GET or HEAD request, which a disconnect cancels.
     """
 
     transport: asyncio.Transport
@@ -133,7 +135,7 @@ class Exchange(msgspec.Struct, eq=False):
     bodiless: bool = False
     is_body_declined: bool = False
     receiver: asyncio.Event | None = None
-    disconnect_callback: Callable[[], None] | None = None
+    task: asyncio.Task[None] | None = None
 
     @property
     def path(self) -> str:
@@ -146,22 +148,18 @@ class Exchange(msgspec.Struct, eq=False):
         return len(self.headers) + len(self.repeated_headers)
 
     def disconnect(self) -> None:
-        """Make ``receive`` report a disconnect, and discard the rest of the response."""
+        """Cancel a read, make ``receive`` report a disconnect, and discard the rest of the response."""
         self.disconnected = True
         if self.receiver is not None:
             self.receiver.set()
-        if self.disconnect_callback is not None:
-            self.disconnect_callback()
+        if self.task is not None:
+            self.task.cancel()
+            self.task.add_done_callback(retrieve_exception)
 
-    def set_disconnect_callback(self, callback: Callable[[], None] | None) -> None:
-        """Set or clear the function that ``disconnect`` calls; see ``http_api.live.SetDisconnectCallback``."""
-        self.disconnect_callback = callback
-        if callback is None:
-            return
-        if self.disconnected:
-            callback()
-        else:
-            self.flow.resume_reading()  # A transport that is not reading does not notice a disconnect.
+    def cancel_on_disconnect(self, task: asyncio.Task[None]) -> None:
+        """Cancel the request's task if the client disconnects, unless the request is a write, which must finish."""
+        if self.method in ("GET", "HEAD"):
+            self.task = task
 
     async def receive(self) -> dict[str, Any]:
         """Wait for more of the request body, or for the end of the exchange, and return it as an ASGI message."""
@@ -194,7 +192,7 @@ class Exchange(msgspec.Struct, eq=False):
             PUSH_KEY: self.push,
         }
         if not (self.more_body or self.body):  # Otherwise the application must call ``receive`` to drain the body.
-            scope[ON_DISCONNECT_KEY] = self.set_disconnect_callback
+            scope[WATCH_DISCONNECT_KEY] = self.flow.resume_reading  # A paused transport notices no disconnect.
         failure: Exception | None = None
         try:
             await app(scope, self.receive, self.send)
@@ -202,7 +200,8 @@ class Exchange(msgspec.Struct, eq=False):
             self._close_incomplete()
             return
         except asyncio.CancelledError:
-            self.transport.abort()  # The drain timed out.
+            if not self.disconnected:  # The drain timed out.
+                self.transport.abort()
             raise
         except Exception as error:
             failure = error

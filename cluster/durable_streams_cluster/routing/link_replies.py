@@ -9,6 +9,7 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page, ReadRejected
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, StorageError
+from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, Endpoint
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -22,16 +23,15 @@ class ReplyThrottle:
         self.link = link
         self.budget = budget
         self.metrics = metrics
-        self._locks = {is_bulk: asyncio.Lock() for is_bulk in (False, True)}
-        """The locks on which responses queue while the backlog is full: one for small messages, one for bulk ones."""
+        self._queues = {is_bulk: WorkQueue() for is_bulk in (False, True)}
+        """The queues in which responses wait while the backlog is full: one for small messages, one for bulk ones."""
         self._backlog_bytes = 0
         """The queued bytes that are charged to the response budget."""
         self._backlog_shrank = asyncio.Event()
 
     def set_backlog(self, backlog_bytes: int) -> None:
         """Charge the link's backlog to the response budget, and wake the responses that wait for capacity."""
-        locks = self._locks
-        if backlog_bytes or self._backlog_bytes or locks[False].locked() or locks[True].locked():
+        if backlog_bytes or self._backlog_bytes or not self._backlog_shrank.is_set():
             self.budget.unsent_bytes += backlog_bytes - self._backlog_bytes
             self._backlog_bytes = backlog_bytes
             self._backlog_shrank.set()
@@ -46,7 +46,7 @@ class ReplyThrottle:
         """Send a message once the link has capacity for it. Messages that have to wait are sent in turn."""
         link, size = self.link, len(message)
         if not link.has_capacity(size, request_id):
-            async with self._locks[link.is_bulk(size, request_id)]:
+            async with self._queues[link.is_bulk(size, request_id)].permit(size):
                 await self.wait_for_capacity(size, request_id)
         link.send(message, request_id)
 
@@ -55,9 +55,9 @@ class ReplyThrottle:
     ) -> Page | ReadRejected:
         """Return the result of ``read``, which the caller must send at once.
 
-        If the link has no capacity for the page, the request drops it, waits, and reads again. The waiting requests
-        read one at a time, which bounds their memory. A page that fits does not queue after them: otherwise a busy
-        link would never return to concurrent reads, and one slow read would delay all others.
+        If the link has no capacity for the page, the request drops it, waits, and reads again. One waiting request of
+        each size class reads at a time, which bounds their memory. A page that fits does not queue after them:
+        otherwise a busy link would never return to concurrent reads, and one slow read would delay all others.
         """
         link, budget = self.link, self.budget
         result = await read(budget.capped_page_bytes(max_bytes or 0))
@@ -65,7 +65,7 @@ class ReplyThrottle:
             size = result.size
             if not link.has_capacity(size, request_id):
                 del result
-                async with self._locks[link.is_bulk(size, request_id)]:
+                async with self._queues[link.is_bulk(size, request_id)].permit(size):
                     await self.wait_for_capacity(size, request_id)
                     result = await read(budget.capped_page_bytes(max_bytes or 0))
         if isinstance(result, Page):

@@ -6,6 +6,7 @@ from functools import partial
 
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, ShuttingDown, Unavailable
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.routing.link_calls import CallExecutor
 from durable_streams_cluster.routing.link_follow import follow_stream
@@ -47,26 +48,28 @@ class RequestExecutor:
         self._throttle = throttle
         self._drain = drain
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._live_read_count = 0
+        self._live_reads, self._other_requests = (
+            FairCapacity(MAX_REQUESTS, f"too many {kind} on one link: the limit is {MAX_REQUESTS}")
+            for kind in ("live reads", "requests")
+        )
 
     def start(self, request: Request) -> None:
-        """Start a task for the request, or reject it if the link has too many open requests."""
-        is_live = isinstance(request, Follow)
-        open_count = self._live_read_count if is_live else len(self._tasks) - self._live_read_count
+        """Start a task for the request, or reject it if the link or its principal has too many open requests."""
+        capacity = self._live_reads if isinstance(request, Follow) else self._other_requests
 
         def on_done(_: object) -> None:
             del self._tasks[request.id]
-            self._live_read_count -= is_live
+            capacity.release(request.principal)
 
         if request.id in self._tasks:
             self._link.close(f"protocol error: request {request.id} is still open")
-        elif open_count >= MAX_REQUESTS:
-            kind = "live reads" if is_live else "requests"
-            error = Overloaded(f"too many {kind} on one link: the limit is {MAX_REQUESTS}")
+            return
+        try:
+            capacity.reserve(request.principal)
+        except Overloaded as error:
             self._link.send_urgent(encode_reply(request.id, error))
         else:
             task = self._tasks[request.id] = asyncio.create_task(self._serve(request))
-            self._live_read_count += is_live
             task.add_done_callback(on_done)
 
     def cancel(self, request_id: int) -> None:
@@ -85,6 +88,7 @@ class RequestExecutor:
             await asyncio.wait(self._tasks.values())
 
     async def _serve(self, request: Request) -> None:
+        current_principal.set(request.principal)
         try:
             reply = await self._execute(request)
         except Exception as error:

@@ -16,6 +16,7 @@ from typing import Any
 from durable_streams_cluster.api.future import WriteResult
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.routing.endpoint import Endpoint
 from durable_streams_cluster.routing.link_replies import to_reportable
 from durable_streams_cluster.routing.messages import (
@@ -72,6 +73,8 @@ class WriteSubmitter:
             if type(message) is not Write:
                 on_other(message)
             elif self._accepts_writes:
+                if message.principal != current_principal.get():
+                    current_principal.set(message.principal)
                 try:
                     if message.traceparent and self._use_trace_parent is not None:
                         with self._use_trace_parent(message.traceparent):
@@ -88,6 +91,7 @@ class WriteSubmitter:
                 else:
                     self._pending_writes += 1
                     future.add_done_callback(partial(self._on_write_result, message.id))
+        current_principal.set(None)  # The context belongs to the link.
 
     def drain(self) -> None:
         """Ask the client to move to another link, and stop submitting its writes after ``DRAIN_TIMEOUT_S``."""

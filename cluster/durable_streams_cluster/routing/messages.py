@@ -1,7 +1,8 @@
 """The messages of the link protocol, and their encoding. This module performs no I/O.
 
 The client sends ``Hello`` first, and the server answers with its ``ShardStatus``. The client then numbers its writes
-and, separately, its other requests. Responses carry those numbers and may arrive in any order.
+and, separately, its other requests. Responses carry those numbers and may arrive in any order. Each write
+and request records the ``current_principal`` of its creator, so that the server can apply shares and turns.
 
 Tags and field order are the wire format: never reuse a tag, and add fields only at the end and with a default.
 """
@@ -33,6 +34,7 @@ from durable_streams_cluster.common.errors import (
     Unauthenticated,
     Unavailable,
 )
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
@@ -65,6 +67,7 @@ class Write(_Message, frozen=True, tag=2):
     id: int
     command: WriteCommand
     traceparent: str = ""
+    principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
 class Read(_Message, frozen=True, tag=3):
@@ -78,6 +81,7 @@ class Read(_Message, frozen=True, tag=3):
     tail: Tail | None = None
     since: Since | None = None
     byte: BytePosition | None = None
+    principal: str | None = msgspec.field(default_factory=current_principal.get)
 
     @classmethod
     def create(cls, request_id: int, path: str, start: ReadStart, max_bytes: int | None, limit: int | None) -> "Read":
@@ -101,6 +105,7 @@ class Head(_Message, frozen=True, tag=4):
 
     id: int
     path: str
+    principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
 class ListStreams(_Message, frozen=True, tag=5):
@@ -111,6 +116,7 @@ class ListStreams(_Message, frozen=True, tag=5):
     after: str
     limit: int
     forks_of: str = ""
+    principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
 class Follow(_Message, frozen=True, tag=6):
@@ -119,6 +125,7 @@ class Follow(_Message, frozen=True, tag=6):
     id: int
     path: str
     at: Offset | None
+    principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
 class Call(_Message, frozen=True, tag=7):
@@ -128,6 +135,7 @@ class Call(_Message, frozen=True, tag=7):
     method: str
     body: bytes
     is_streaming: bool
+    principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
 class Credit(_Message, frozen=True, tag=8):
@@ -148,6 +156,7 @@ class ReadLastStreamId(_Message, frozen=True, tag=10):
 
     id: int
     path: str
+    principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
 Request = Read | Head | ListStreams | Follow | Call | ReadLastStreamId

@@ -21,6 +21,7 @@ from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page,
 from durable_streams_cluster.api.page_budget import PageBudget
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.watch import PathWatch
+from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.routing.channel import Dialer
@@ -95,6 +96,7 @@ class ShardClient:
         binder = IncarnationBinder(self.read_last_stream_id)
         self._writes = WriteQueue(self._name, limits, metrics.commit_sampler, binder, self.start)
         self._writes.traceparent = traceparent
+        self._write_shares = WriteShares(limits, self._writes.submit)
         self.on_write_result = self._writes.complete
         self._connector = Connector(shard, self._name, members, dial, self)
         self._reads = ReadCoalescer(self._read_upstream)
@@ -173,7 +175,7 @@ class ShardClient:
 
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Send a write to the shard. A heartbeat shares neither a queue nor a limit with other writes."""
-        return self._writes.submit(command)
+        return self._write_shares.submit(command)
 
     # ----------------------------------------------------------------------------------------------------------- reads
 

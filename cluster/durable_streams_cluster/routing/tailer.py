@@ -6,6 +6,7 @@ page with its notification. Readers that lag slightly read from the ``tail_cache
 
 import asyncio
 from collections.abc import Callable
+from contextvars import copy_context
 
 from durable_streams_cluster.api.interface import Page, ReadRejected
 from durable_streams_cluster.api.watch import NotificationQueue, Notify
@@ -120,6 +121,8 @@ class Tailer:
         """The error to report to readers while the shard is unreachable or refuses the read."""
         self._start_follow = start_follow
         self._pool = pool
+        self._context = copy_context()
+        """The context of the first reader, whose principal is charged for every attempt."""
         self._readers: dict[object, Notify] = {}
         self._cancel_follow: Callable[[], None] | None = None
         """Cancels the upstream read. None while there is none."""
@@ -153,7 +156,9 @@ class Tailer:
         if self._retry_timer is not None:
             self._retry_timer.cancel()
         try:
-            self._cancel_follow = self._start_follow(self.path, self.cache.end, self._on_page, self._on_end)
+            self._cancel_follow = self._context.run(
+                self._start_follow, self.path, self.cache.end, self._on_page, self._on_end
+            )
         except ClusterError as error:
             self._on_end(error)
 

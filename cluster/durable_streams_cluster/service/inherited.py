@@ -17,6 +17,7 @@ from typing import NamedTuple
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.service.segment_server import (
     QUERY_SEGMENT,
@@ -75,7 +76,7 @@ class InheritedReader:
         self._view = view
         self._shards = shards
         self._queues: defaultdict[int, WorkQueue] = defaultdict(partial(WorkQueue, MAX_QUERIES))
-        self._in_flight: dict[Query, asyncio.Task[Answer]] = {}
+        self._in_flight = SingleFlight[Query, Answer]()
         self._cache: OrderedDict[Query, tuple[Answer, int]] = OrderedDict()
         self._cache_bytes = 0
         self._loaded_bytes = 0
@@ -190,11 +191,7 @@ class InheritedReader:
         if (cached := self._cache.get(query)) is not None:
             self._cache.move_to_end(query)
             return cached[0]
-        task = self._in_flight.get(query)
-        if task is None:
-            task = self._in_flight[query] = asyncio.ensure_future(self._send(query))
-            task.add_done_callback(partial(self._finish, query))
-        answer = await asyncio.shield(task)
+        answer = await self._in_flight.run(query, partial(self._send, query))
         if answer.is_missing:
             raise SegmentLost(end)
         return answer
@@ -203,17 +200,15 @@ class InheritedReader:
         shard = self._shards.slots.shard_of_slot(query.segment.ref.slot)
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S), self._queues[shard].permit(query.work_bytes):
-                return await self._shards.call(shard, QUERY_SEGMENT, query, timeout_s=QUERY_TIMEOUT_S)
+                answer = await self._shards.call(shard, QUERY_SEGMENT, query, timeout_s=QUERY_TIMEOUT_S)
         except (ClusterError, TimeoutError) as error:  # A query stores nothing, so its outcome is never unknown.
             cause = str(error) or f"no answer within {QUERY_TIMEOUT_S:g} s"
             raise Unavailable(f"cannot read data that a fork inherits from shard {shard}: {cause}") from error
+        self._cache_answer(query, answer)
+        return answer
 
-    def _finish(self, query: Query, task: asyncio.Task[Answer]) -> None:
+    def _cache_answer(self, query: Query, answer: Answer) -> None:
         """Cache the answer, evicting the least recently used ones, unless it would take over half of the cache."""
-        del self._in_flight[query]
-        if task.cancelled() or task.exception() is not None:
-            return
-        answer = task.result()
         size = _memory_bytes(answer)
         if answer.is_missing or size > CACHE_BYTES // 2:
             return

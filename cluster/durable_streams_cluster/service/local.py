@@ -39,6 +39,7 @@ from durable_streams_cluster.api.page_budget import SMALL_PAGE_BYTES, PageBudget
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.api.validation import BadRequest, validate_write_command
 from durable_streams_cluster.api.watch import PathWatch
+from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
@@ -180,6 +181,7 @@ class LocalStreamService:
         # passes it on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
         self._submit_bound: _Stage = self._validate if policies else self._submit_validated
+        self._write_shares = WriteShares(limits, self._submit_within_share)
         self.watches = LocalWatches(group.notifier, self._appended_page, group.metrics)
 
     # ------------------------------------------------------------------------------------------------------- writes
@@ -194,6 +196,10 @@ class LocalStreamService:
         return self.last_stream_id(path)
 
     def submit(self, command: WriteCommand) -> WriteFuture:
+        """Submit a write, within the current principal's share of the writes in flight."""
+        return self._write_shares.submit(command)
+
+    def _submit_within_share(self, command: WriteCommand) -> WriteFuture:
         """Bind a write if it is destructive, check it against its prefix policy and quota, and propose it."""
         if type(command) is not Append:
             return self._submit_other(command)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from durable_streams_cluster.common.errors import ClusterError, StorageError
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 log = logging.getLogger(__name__)
@@ -32,6 +33,7 @@ class Supervisor:
 
     async def run(self, name: str, task: Task) -> None:
         """Run ``task`` until it returns or is cancelled, and start it again whenever it fails."""
+        current_principal.set(None)  # A request may have triggered the start, but the task does not serve it.
         while True:
             with self.report_errors(name):
                 await task()

@@ -1,6 +1,9 @@
 """Sharing and cancellation of work with several callers."""
 
 import asyncio
+import gc
+import weakref
+from contextlib import suppress
 
 import pytest
 
@@ -46,3 +49,25 @@ async def test_work_stops_with_its_last_caller_and_a_later_caller_starts_again()
     assert abandoned.cancelled()
     run.set_result(7)
     assert await later == 7
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_input_of_unfinished_work_is_freed_without_garbage_collection(is_cancelled: bool) -> None:
+    inputs = weakref.WeakSet[asyncio.Event]()
+
+    async def work() -> None:
+        inputs.add(event := asyncio.Event())
+        if not is_cancelled:
+            raise ValueError
+        async with asyncio.timeout(None) as _scope:  # It refers to the task.
+            await event.wait()
+
+    gc.disable()
+    try:
+        with suppress(ValueError, TimeoutError):
+            async with asyncio.timeout(1):
+                await SingleFlight[str, None]().run("key", work)
+        await settle()
+        assert not inputs
+    finally:
+        gc.enable()

@@ -27,7 +27,7 @@ async def running_gateway(limits: Limits | None = None) -> AsyncIterator[Gateway
     streams = gateway.client
     assert streams.tailers._size == sum(tailer.cache.size for tailer in streams.tailers._tailers.values())
     assert (streams.pending_writes, streams.inflight_bytes) == (0, 0)
-    assert (streams._reads._inflight, streams._reads._queued, gateway.node.open_calls) == ({}, {}, [])
+    assert (streams._reads._inflight, len(streams._reads._next_reads), gateway.node.open_calls) == ({}, 0, [])
     gc.collect()
     assert unhandled == []
 

@@ -66,7 +66,7 @@ async def test_coalesces_only_reads_with_equal_start_and_limit() -> None:
         reads = [(Tail(1), None), (Tail(2), None), (Tail(2), 1), (Since(-(2**63)), None)]
         pages: Any = await asyncio.gather(*(gateway.streams.read("s", at, limit=limit) for at, limit in reads * 5))
         assert [page.content for page in pages] == [b"c", b"bc", b"b", b"abc"] * 5
-        assert gateway.node.call_counts["Read"] == 2 * len(reads)
+        assert gateway.node.call_counts["Read"] == len(reads)
 
 
 async def test_read_never_joins_request_already_in_flight() -> None:
@@ -104,7 +104,7 @@ async def test_read_started_as_response_arrives_is_not_stale() -> None:
             assert b"".join((await last).bodies) == written
             await queued
             await settle()
-            assert (gateway.client._reads._inflight, gateway.client._reads._queued) == ({}, {})
+            assert (gateway.client._reads._inflight, len(gateway.client._reads._next_reads)) == ({}, 0)
 
 
 async def test_cancelling_one_waiter_does_not_cancel_shared_read() -> None:

@@ -44,7 +44,7 @@ async def test_readers_share_one_upstream_read() -> None:
         assert (gateway.node.call_counts["Follow"], gateway.node.call_counts["Read"] - reads) == (1, 0)
         assert len(gateway.client.tailers) == 1
         pages = {id(page) for live_reader in readers for page in live_reader.pages if page.bodies}
-        assert len(pages) == 1 + 1 + 20, "readers must share page objects, and with them the cached encodings"
+        assert len(pages) == 1 + 20, "readers must share page objects, and with them the cached encodings"
         await stop_readers(*readers)
 
 

@@ -10,11 +10,13 @@ import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
+from durable_streams_client import tokens
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits, Limits
 from durable_streams_cluster.grpc_api import follow, limits, write
 from durable_streams_cluster.grpc_api.relay import MAX_REJECTED_CALLS
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
+from tests.cluster.auth.factories import SIGNING_KEY
 from tests.cluster.grpc_api.harness import GrpcNode, grpc_node
 from tests.cluster.grpc_api.test_auth import make_authenticator, token_metadata
 from tests.cluster.http_server.harness import wait_until
@@ -38,8 +40,9 @@ async def secured(**overrides: Any) -> AsyncIterator[GrpcNode]:
         yield node
 
 
-async def authenticated_head(stub: Any) -> None:
-    await stub.Head(pb.HeadRequest(path="a"), metadata=token_metadata("read:a"))
+async def authenticated_head(stub: Any, subject: str = "user") -> None:
+    token = tokens.mint(SIGNING_KEY, allow=["read:a"], subject=subject)
+    await stub.Head(pb.HeadRequest(path="a"), metadata=(("authorization", f"Bearer {token}"),))
 
 
 async def test_limits_number_and_duration_of_slow_requests(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,11 +91,21 @@ async def test_full_listener_evicts_unauthenticated_connections_only() -> None:
         for _ in range(2):
             watches.append(HealthStub(await connect()).Watch(HealthCheckRequest()))
             await watches[-1].read()
-        for watch in watches:
-            await authenticated_head(StreamsStub(await connect()))
+        for number, watch in enumerate(watches):
+            await authenticated_head(StreamsStub(await connect()), f"user{number}")
             assert await watch.code() is grpc.StatusCode.UNAVAILABLE
         with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
             await authenticated_head(StreamsStub(await connect()))
+
+
+async def test_principal_leaves_connections_for_others() -> None:
+    async with secured(connections=2) as node, contextlib.AsyncExitStack() as stack:
+        channels = [grpc.aio.insecure_channel(node.target, OWN_CONNECTION) for _ in range(2)]
+        first, second = [StreamsStub(await stack.enter_async_context(channel)) for channel in channels]
+        await authenticated_head(first)
+        with pytest.raises(grpc.aio.AioRpcError, match="its share"):
+            await authenticated_head(second)
+        await authenticated_head(second, "other")
 
 
 async def test_calls_without_credentials_have_their_own_limit() -> None:

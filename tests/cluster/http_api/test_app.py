@@ -66,7 +66,7 @@ async def test_incomplete_body_times_out(chunks: list[bytes]) -> None:
     exchange.start(world.app)
     await exchange.finish()
     assert (exchange.status, world.clock.monotonic_ms() - start_ms) == (408, 5_000)
-    assert world.app._bodies._used_bytes == 0
+    assert world.app._bodies.used == 0
 
 
 @pytest.mark.parametrize(("chunk_bytes", "status"), [(MIN_TRANSFER_BYTES_PER_S // 100, 201), (1, 408)])

@@ -52,7 +52,7 @@ async def test_rejects_oversized_or_truncated_content_and_stores_nothing() -> No
         response = await send(server, body)
         assert (response.status, json.loads(response.body)["error"]["message"]) == (status, message)
     assert await content(server.world, "s") == b"first"
-    assert server.app._bodies._used_bytes == 0
+    assert server.app._bodies.used == 0
 
 
 async def test_close_needs_no_gzip_body() -> None:
@@ -61,7 +61,7 @@ async def test_close_needs_no_gzip_body() -> None:
 
 async def test_content_counts_against_the_body_budget() -> None:
     server = await start()
-    server.app._bodies.reserve(2 * MIB)
+    server.app._bodies.reserve(None, 2 * MIB)
     assert (await send(server, gzip.compress(bytes(2 * MIB)))).status == 429
     assert (await send(server, gzip.compress(bytes(KIB)))).status == 204
 

@@ -18,6 +18,7 @@ from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.responses import Response
 from tests.cluster.http_api.test_fast_path_read import get, page, round_trip, serve_fast_path
 from tests.cluster.http_api.test_protocol_scripts import build_app
+from tests.cluster.http_server.harness import wait_until
 from tests.support.virtual_time_node import start_node
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
@@ -94,8 +95,7 @@ async def test_concurrent_readers_share_one_compression_even_if_the_first_is_can
     first, *others = (
         asyncio.ensure_future(compressor.compress(Response(200, [], TEXT), GZIP, shared)) for _ in range(3)
     )
-    await asyncio.sleep(0)
-    assert budget.unsent_bytes == len(TEXT)
+    await wait_until(lambda: budget.unsent_bytes == len(TEXT))
     first.cancel()
     assert [gzip.decompress(response.body) for response in await asyncio.gather(*others)] == [TEXT, TEXT]
     assert (compressions, budget.unsent_bytes) == (["gzip"], 0)

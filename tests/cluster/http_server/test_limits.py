@@ -175,7 +175,6 @@ class FloodApp:
 
     def __init__(self) -> None:
         self.sent = 0
-        self.ended = asyncio.Event()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": []})
@@ -184,7 +183,6 @@ class FloodApp:
             await send({"type": "http.response.body", "body": bytes(65536), "more_body": True})
             self.sent += 1
             await asyncio.sleep(0)
-        self.ended.set()
 
     async def wait_for_disconnect(self, receive: Any) -> None:
         while (await receive())["type"] != "http.disconnect":
@@ -213,7 +211,7 @@ async def test_slow_reader_causes_backpressure_and_is_disconnected() -> None:
             world.advance_time(29)
             assert world.server.rejected == {}
             world.advance_time(1)
-            await flood.ended.wait()
+            await wait_until(lambda: not world.server.state.tasks)
             assert world.server.rejected == {"slow_reader": 1}
 
 
@@ -229,7 +227,7 @@ async def test_reports_disconnect_while_pipelined_request_is_queued() -> None:
     gate = GatedApp()
     async with serving(gate) as world:
         client = await world.connect()
-        client.send(b"GET /first HTTP/1.1\r\nhost: a\r\n\r\nGET /second HTTP/1.1\r\nhost: a\r\n\r\n")
+        client.send(b"DELETE /first HTTP/1.1\r\nhost: a\r\n\r\nGET /second HTTP/1.1\r\nhost: a\r\n\r\n")
         await wait_until(lambda: gate.request_count == 1)
         client.writer.close()
         await wait_until(lambda: bool(gate.disconnected_paths))

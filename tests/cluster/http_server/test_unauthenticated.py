@@ -1,5 +1,6 @@
 """Clients without credentials cannot use up the connections, memory or time of the HTTP listener."""
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -10,11 +11,12 @@ import pytest
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits
 from durable_streams_cluster.net.unauthenticated import GRACE_S
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
-from tests.cluster.auth.factories import POLICY, STATIC_TOKEN
+from tests.cluster.auth.factories import POLICY, STATIC_TOKEN, mint_token
 from tests.cluster.http_api.test_auth import fail_fetch
 from tests.cluster.http_server.harness import RawClient, World, serving, wait_until
 from tests.support.http_stack import http_app
@@ -31,8 +33,12 @@ def post(path: bytes, size: int, headers: bytes = b"") -> bytes:
     return head % (path, size, headers)
 
 
-async def authenticated_append(client: RawClient, size: int = 1) -> int:
-    client.send(post(b"billing/a", size, TOKEN) + bytes(size))
+def token_of(subject: str) -> bytes:
+    return b"authorization: Bearer %s\r\n" % mint_token("read+append:billing/", sub=subject, exp=10**10).encode()
+
+
+async def authenticated_append(client: RawClient, size: int = 1, header: bytes = TOKEN) -> int:
+    client.send(post(b"billing/a", size, header) + bytes(size))
     return await client.status()
 
 
@@ -52,12 +58,56 @@ async def test_full_listener_evicts_unauthenticated_connections_only() -> None:
     async with secured() as (world, _):
         idle = [await world.connect_and_wait() for _ in range(LIMITS.max_connections)]
         clients = []
-        for victim in idle:
+        for number, victim in enumerate(idle):
             clients.append(await world.connect())
-            assert await authenticated_append(clients[-1]) == 204
+            assert await authenticated_append(clients[-1], header=token_of(f"user{number}")) == 204
             assert await victim.read_until_closed() == b""
         assert await (await world.connect()).status() == 503
         assert [await authenticated_append(client) for client in clients] == [204] * len(clients)
+
+
+async def test_principal_leaves_connections_for_others() -> None:
+    async with secured() as (world, _):
+        clients = [await world.connect() for _ in range(LIMITS.max_connections)]
+        assert [await authenticated_append(client) for client in clients] == [204] * 6 + [429] * 2
+        assert await authenticated_append(await world.connect(), header=token_of("other")) == 204
+        for client in clients:
+            client.writer.close()
+        await wait_until(lambda: world.server.state.shares.used == 1)
+
+
+async def test_principal_leaves_body_bytes_for_others() -> None:
+    async with secured() as (world, node):
+        (await world.connect()).send(post(b"billing/a", 6 * MIB + 1, TOKEN) + bytes(6 * MIB))
+        await wait_until(lambda: node.app._bodies.used == 6 * MIB)
+        assert await authenticated_append(await world.connect(), MIB) == 429
+        assert await authenticated_append(await world.connect(), MIB, token_of("other")) == 204
+
+
+@pytest.mark.parametrize("request_line", [b"GET %s", b"GET %s?offset=-1&live=sse", b"HEAD %s"])
+async def test_read_runs_as_its_principal_until_the_client_disconnects(
+    request_line: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    readers: list[str | None] = []
+
+    async def hang(*_: object, **__: object) -> None:
+        readers.append(current_principal.get())
+        try:
+            await asyncio.Event().wait()
+        finally:
+            readers.clear()
+
+    async with secured() as (world, node):
+        client = await world.connect()
+        assert await authenticated_append(client) == 204  # The fast path needs a cached principal.
+        monkeypatch.setattr(node.streams, "read_nowait", lambda *_: None)
+        monkeypatch.setattr(node.streams, "read", hang)
+        monkeypatch.setattr(node.streams, "head", hang)
+        client.send(request_line % b"/v1/stream/billing/a" + b" HTTP/1.1\r\nhost: a\r\n" + TOKEN + b"\r\n")
+        await wait_until(lambda: bool(readers))
+        assert readers == ["token billing"]
+        client.writer.close()
+        await wait_until(lambda: not readers)
 
 
 async def test_anonymous_connections_beyond_their_budget_are_closed() -> None:
@@ -75,7 +125,7 @@ async def test_unfinished_anonymous_body_does_not_use_the_budget_of_authenticate
     async with secured(permits_per_s=10**6) as (world, node):
         (await world.connect()).send(post(b"public/a", 8 * MIB) + bytes(8 * MIB - 1))
         budgets = (node.app._bodies, node.app._unauthenticated_bodies)
-        await wait_until(lambda: sum(budget._used_bytes for budget in budgets) == 8 * MIB - 1)
+        await wait_until(lambda: sum(budget.used for budget in budgets) == 8 * MIB - 1)
         assert await authenticated_append(await world.connect(), MIB) == 204
         anonymous = await world.connect()
         anonymous.send(post(b"public/a", 100 * KIB) + bytes(100 * KIB))

@@ -18,6 +18,7 @@ from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -371,6 +372,7 @@ class WakeDispatcher:
         self, subscription: IndexedSubscription, lease: SubscriptionLease, key_limits: list[KeyLimit]
     ) -> None:
         """Call the webhook within the concurrency limits, and record the outcome in the subscription's log."""
+        current_principal.set(subscription.owner)
         work: list[StreamProgress] = []
         try:
             async with self._limiter.acquire(*key_limits):

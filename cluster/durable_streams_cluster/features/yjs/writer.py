@@ -12,7 +12,7 @@ accommodates three behaviours of the browser client:
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 
 from msgspec.structs import replace
 
@@ -20,6 +20,7 @@ from durable_streams_cluster.api.interface import StreamInfo, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
+from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.common.work_queue import SIZE_CLASSES, size_class
 from durable_streams_cluster.features.yjs import merge_worker
@@ -46,9 +47,10 @@ class UpdateWriter:
         """Create the writer. ``merger`` validates large bodies outside the event loop."""
         self._streams = streams
         self._merger = merger
-        self._limits = limits
         self._clock = clock
-        self._inflight_bytes = [0 for _ in SIZE_CLASSES]
+        self._inflight_bytes = [
+            FairCapacity(limits.max_inflight_bytes // 2, "too many Yjs updates are in flight") for _ in SIZE_CLASSES
+        ]
         """Total size of the updates that are being validated or stored, by size class.
 
         Validating a large update can take many seconds. With a shared limit, small updates would be rejected meanwhile.
@@ -114,16 +116,8 @@ class UpdateWriter:
         if not body:
             raise BadRequest("body", "is empty")
 
-    @contextmanager
-    def _reserve(self, size: int) -> Iterator[None]:
-        inflight, index = self._inflight_bytes, size_class(size)
-        if inflight[index] and inflight[index] + size > self._limits.max_inflight_bytes // 2:
-            raise Overloaded("too many Yjs updates are in flight")
-        inflight[index] += size
-        try:
-            yield
-        finally:
-            inflight[index] -= size
+    def _reserve(self, size: int) -> AbstractContextManager[None]:
+        return self._inflight_bytes[size_class(size)].hold(size)
 
     async def _append_with_retries(self, command: Append) -> Outcome:
         """Append updates. Repeating them is harmless, except in a document that was recreated in the meantime."""

@@ -54,7 +54,7 @@ async def test_retries_transient_errors(error: ClusterError) -> None:
     writer = make_writer(streams)
     assert (await writer.append(DOC, {}, UPDATE)).status == 204
     assert streams.stored == [UPDATE]
-    assert not any(writer._inflight_bytes)
+    assert not any(capacity.used for capacity in writer._inflight_bytes)
     metrics = Metrics()
     metrics.register(writer.collect_metrics)
     samples = scrape(metrics)

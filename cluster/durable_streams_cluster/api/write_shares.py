@@ -1,0 +1,41 @@
+"""The share of each principal in the writes that are in flight to one shard."""
+
+from collections.abc import Callable
+
+from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.validation import validate_write_command
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
+from durable_streams_cluster.common.limits import URGENT_HEADROOM, Limits
+from durable_streams_cluster.streams.commands import Append, WriteCommand, estimate_size
+
+
+class WriteShares:
+    """A filter in front of admission control, which keeps one principal from using up its limits."""
+
+    def __init__(self, limits: Limits, submit: Callable[[WriteCommand], WriteFuture]) -> None:
+        self._submit = submit
+        self._bytes = FairCapacity(limits.max_inflight_bytes, "too many bytes are in flight; nothing was stored")
+        self._min_cost_bytes = limits.max_inflight_bytes // limits.max_pending_proposals
+        """The least that a write is charged, so that a share of the bytes is also a share of the number of writes."""
+        self._heartbeats = FairCapacity(
+            (URGENT_HEADROOM - 1) * limits.max_pending_proposals,
+            "too many heartbeats are in flight; nothing was stored",
+        )
+
+    def submit(self, command: WriteCommand) -> WriteFuture:
+        """Submit a write, and charge it to the current principal until it has a result. Raises Overloaded."""
+        principal = current_principal.get()
+        if principal is None:
+            return self._submit(command)
+        if type(command) is not Append and validate_write_command(command).is_urgent(command):
+            capacity, cost = self._heartbeats, 1
+        else:
+            capacity, cost = self._bytes, max(estimate_size(command), self._min_cost_bytes)
+        capacity.reserve(principal, cost)
+        try:
+            future = self._submit(command)
+        except BaseException:
+            capacity.release(principal, cost)
+            raise
+        future.add_done_callback(lambda _: capacity.release(principal, cost))
+        return future
