@@ -111,6 +111,7 @@ nav:
       - operations/upgrade.md
       - operations/runbook.md
       - operations/disaster-recovery.md
+      - operations/data-directory-mistakes.md
   - Reference:
       - reference/glossary.md
       - reference/settings.md

@@ -54,6 +54,7 @@ class Endpoint:
                 on_moved=ignore,
                 rpc=RejectingRpcHandler(),
                 on_stale_data_dir=ignore,
+                on_duplicate=ignore,
                 on_removed=ignore,
             ),
             metrics=Metrics(),

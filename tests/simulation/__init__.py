@@ -32,6 +32,8 @@ writer lease expires exactly once if its writer dies, and never while it is rene
 ``access`` enables authentication in two thirds of the seeds, and admits each client's request with the node's own
 checks. ``rejected_workload`` checks that nodes refuse appends without permission or with invalid events.
 
+``copies`` starts copies of data directories at other addresses, and checks that they never dial the original.
+
 ``cluster`` is one Raft group, and ``world`` runs the phases. ``sharding`` runs several groups as shards.
 
 Usage::

@@ -128,6 +128,8 @@ async def new_address(faults: FaultInjector) -> None:
     cluster.moving = True
     cluster.crash(node)
     address = parse_address(node.address)
+    if len(cluster.world.clusters) > 1:  # A shard needs the flag if none of the peers that it knows has stayed.
+        node.moved_from = [*node.moved_from, node.address]
     node.address = str(Address(address.host, address.port + 1))
     await faults.undo_after(faults.random.uniform(0.05, 1.0), lambda: cluster.start(node))
     await asyncio.sleep(10)

@@ -12,6 +12,7 @@ from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
+from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.write_once import WriteOnce
@@ -47,7 +48,7 @@ from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
-from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse
+from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.simulation.access import AuthorizedStreams
 from tests.simulation.disk import NodeDisk, SimDisk
@@ -123,6 +124,15 @@ class SimRpcClient:
         return await self._call(
             address, lambda peer: peer.change_membership(request, cluster, forwarded=forwarded), CONF_CHANGE_TIMEOUT_S
         )
+
+    async def get_status(self, address: str, cluster: str) -> NodeStatusResponse:
+        async def call(peer: PeerEndpoint) -> NodeStatusResponse:
+            return peer.get_status(cluster)
+
+        try:
+            return await self._call(address, call, BOOTSTRAP_TIMEOUT_S)
+        except Unavailable as error:
+            raise ConnectionError(f"{address}: {error}") from error
 
     async def _call(self, address: str, call: Callable[[PeerEndpoint], Awaitable[T]], timeout_s: float) -> T:
         node, network = self._process.node, self._process.node.world.network
@@ -213,6 +223,7 @@ class NodeProcess:
             node=node.name,
             initial_cluster=tuple(Member(name, parse_address(address)) for name, address in node.initial.items()),
             join=tuple(map(parse_address, node.join)),
+            moved_from=tuple(map(parse_address, node.moved_from)),
         )
 
     def _build_authenticator(self) -> Authenticator | None:
@@ -446,6 +457,8 @@ class Node:
         self.initial: Mapping[NodeId, str] = {}
         self.join: Sequence[str] = ()
         """Addresses to join through at startup."""
+        self.moved_from: Sequence[str] = ()
+        """Previous addresses that the operator passes to ``--moved-from``."""
         self.identity: StoredIdentity | None = None
         """The identity stored in the data directory."""
         self.needs_repair = False

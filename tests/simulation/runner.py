@@ -11,6 +11,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from durable_streams_cluster.service.fork_protocol import ForkStep
+from tests.simulation.copies import run_random_copy
 from tests.simulation.sharding.faults import SHARD_FAULTS
 from tests.simulation.sharding.world import ShardedWorld
 from tests.simulation.world import MIN_FAULTS, SingleShardWorld, simulated_environment
@@ -49,6 +50,8 @@ REQUIRED_SHARDED_COVERAGE = (
     *("backup coordinator crashed", "crash after backup step"),
 )
 """The same for sharded seeds."""
+COPY_EVERY = 4
+"""One in this many seeds ends by starting copies of its data directories."""
 MIN_SHARE, MIN_SHARE_SMALL_SAMPLE = 0.05, 0.01
 """The minimum share for at least 1,000 seeds, and for smaller samples, which vary more."""
 
@@ -75,6 +78,8 @@ def run(seed: int, *, traces: bool = False) -> Result:
             # A killed process leaves coroutines that were never started.
             warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
             loop.run_until_complete(world.run())
+            if seed % COPY_EVERY == 0 and not world.violations:
+                loop.run_until_complete(run_random_copy(world))
         except AssertionError as error:
             world.violations.append(f"{type(error).__name__}: {error}")
         world.violations += [f"{type(error).__name__}: {error}" for error in loop.failures]

@@ -204,12 +204,16 @@ class World:
         self.is_healed = True
         for cluster in self.clusters:
             cluster.faults.stop()
+        self.heal_network()
+        for cluster in self.clusters:
+            cluster.repair_nodes()
+
+    def heal_network(self) -> None:
+        """Stop losing, duplicating, reordering and delaying messages."""
         conditions, network = self.network.conditions, self.network
         conditions.loss_rate = conditions.duplication_rate = conditions.reorder_rate = 0.0
         assert not network.blocked
         network.extra_latency_s.clear()
-        for cluster in self.clusters:
-            cluster.repair_nodes()
 
     async def _create_all(self) -> None:
         async def create(path: str) -> None:

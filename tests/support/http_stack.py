@@ -29,6 +29,7 @@ def http_app(
     extensions: Sequence[HttpExtension] = (),
 ) -> HttpApp:
     return HttpApp(
+        deployment=lambda: "c-1",
         streams=streams,
         authenticator=authenticator,
         budget=ResponseBudget(limits),

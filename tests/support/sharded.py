@@ -75,6 +75,7 @@ class ShardNode:
             transport=self.transport,
             create_dialer=lambda target, deployment_id: partial(deployment.dial, self, target, deployment_id),
             directory_cache=cache,
+            probe=deployment.probe,
             **deployment.options,
         )
         self.group, self.local, self.app = world.driver.group, world.streams, world.app
@@ -123,6 +124,8 @@ class Deployment:
         self.config, self.limits = config, config.limits
         self.options, self._background = options, background
         self.cut_shards: set[int] = set()
+        self.running_elsewhere: set[str] = set()
+        """The clusters that answer probes although they are not in ``shards``."""
         self.shards = [
             ShardNode(self, shard, StallingKv(), MemoryDirectoryCache(), f"c{shard}") for shard in range(config.shards)
         ]
@@ -154,6 +157,10 @@ class Deployment:
             while not all(client.is_connected for node in self.shards for client in node.sharded.clients.values()):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
 
+    async def probe(self, address: str, cluster: str) -> None:
+        if cluster not in self.running_elsewhere:
+            raise ConnectionError(f"{address}: connection refused")
+
     async def dial(
         self, source: ShardNode, shard: int, deployment_id: Callable[[], str], address: str
     ) -> MemoryChannel:
@@ -162,7 +169,7 @@ class Deployment:
         is_up = source.is_running and target.is_running and not {source.shard, shard} & self.cut_shards
         if not is_up or address not in ("seed:1", f"{target.cluster}:1"):
             raise ConnectionError("connection refused")
-        target_id = target.sharded.directory.deployment_id
+        target_id = target.sharded.directory.registered_in
         if not target_id or deployment_id() not in ("", target_id):
             raise ConnectionError("handshake rejected")
         source_end, target_end = memory_pipe()

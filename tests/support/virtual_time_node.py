@@ -200,6 +200,7 @@ class World:
         transport: None on a node that cannot have peers.
         create_dialer: See ``Peering``.
         directory_cache: See ``Peering``.
+        probe: Replaces the status RPC to other nodes.
     """
 
     def __init__(
@@ -217,6 +218,7 @@ class World:
         transport: Any = None,
         create_dialer: Any = None,
         directory_cache: Any = None,
+        probe: Any = None,
     ) -> None:
         self.kv, self.limits, self.clock = kv, limits, clock
         self.metrics = Metrics(clock)
@@ -229,7 +231,7 @@ class World:
                 stored_identity=identity,
                 advertise_host=cluster,
                 persist=AsyncMock(),
-                rpc=AsyncMock(),
+                rpc=AsyncMock() if probe is None else AsyncMock(get_status=probe),
                 create_transport=lambda *_: transport,
                 manager=manager,
             )

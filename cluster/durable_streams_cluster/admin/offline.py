@@ -161,7 +161,10 @@ def _build_recovery_batch(
 ) -> tuple[StoredIdentity, WriteBatch]:
     old_member = summary.membership.member(stored_identity.node)
     member = Member(name, randrange(2**63 - 1) + 1, old_member.address if old_member is not None else "")
-    new_identity = StoredIdentity(name, member.instance_id, derive_cluster_id((member,)), bootstrapped=True)
+    # A recovered directory may be a copy, and keeps the addresses of the other shards. A restored one has none.
+    address = stored_identity.address if restore_point is None else ""
+    cluster = derive_cluster_id((member,))
+    new_identity = StoredIdentity(name, member.instance_id, cluster, bootstrapped=True, address=address)
     batch = unsafe_recovery.force_new_cluster(kv, summary, member, randrange(MAX_LOST_GENERATIONS), restore_point)
     batch.put(ColumnFamily.LOG, keys.INSTANCE_ID, member.instance_id.to_bytes(8, "big"))
     batch.put(ColumnFamily.LOG, keys.RECOVERED_IDENTITY, identity.encode(new_identity))

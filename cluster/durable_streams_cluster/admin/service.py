@@ -122,7 +122,7 @@ class AdminService:
             peer_info = await peers.rpc.exchange_bootstrap_info(address, local_info)
         except ConnectionError as error:
             return _rejection(
-                f"cannot reach {node}: {error}. Next step: start it at that address with --join and an empty --data-dir"
+                f"cannot reach {node}: {error}. Next step: start it at that address with --join and a new --data-dir"
             )
         if (reason := _rejection_reason(node, peer_info, local_info.cluster)) is not None:
             return _rejection(f"cannot add the node at {address}: {reason}")
@@ -142,7 +142,7 @@ def _rejection_reason(node: str, peer_info: BootstrapInfo, cluster: str) -> str 
     if peer_info.node != node:
         return f"its name is {peer_info.node}, not {node}. Next step: check the name and the address"
     if peer_info.cluster not in ("", cluster):
-        return f"{node} belongs to cluster {peer_info.cluster}. Next step: start it with --join and an empty --data-dir"
+        return f"{node} belongs to cluster {peer_info.cluster}. Next step: start it with --join and a new --data-dir"
     if peer_info.initial_cluster:
         return f"{node} is bootstrapping a new cluster. Next step: start it with --join instead of --initial-cluster"
     return None

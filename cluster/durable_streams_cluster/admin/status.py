@@ -9,6 +9,7 @@ from typing import NamedTuple
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.driver.driver import Driver
+from durable_streams_cluster.membership.relocation import Relocation
 from durable_streams_cluster.raft import Member, Role
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.interface import PeerRpc
@@ -75,6 +76,7 @@ class StatusReporter:
         readiness: Callable[[], ReadinessStatus],
         traffic: Callable[[], Traffic],
         rpc: PeerRpc | None,
+        relocation: Relocation | None = None,
     ) -> None:
         """Initialize the reporter. ``rpc`` is None on a node that cannot have peers."""
         self._stored_identity = stored_identity
@@ -82,6 +84,7 @@ class StatusReporter:
         self._readiness = readiness
         self._traffic = traffic
         self._rpc = rpc
+        self._relocation = relocation or Relocation()
         self._rounds = SharedRounds(partial(self._collect, members_only=False))
 
     @property
@@ -166,6 +169,8 @@ class StatusReporter:
     async def _fetch_status(self, cluster: str, member: Member) -> NodeStatusResponse:
         if (cluster, member.node) == (self._stored_identity.cluster, self.node) or self._rpc is None:
             return self.local_status()
+        if not self._relocation.may_dial(member.address):
+            raise ConnectionError(f"{member.address}: not dialed, because this node was moved or copied")
         report = await self._rpc.get_status(member.address, cluster)
         if report.node != member.node or member.instance_id not in (0, report.instance_id):
             raise ConnectionError(

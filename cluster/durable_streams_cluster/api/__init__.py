@@ -5,6 +5,7 @@ A node implements it in ``service``, and a standalone gateway in ``gateway``.
 Modules:
     interface: The ``StreamService`` protocol and its result types.
     validation: Request rules that apply to both HTTP and gRPC.
+    deployment: The check of the deployment ID that a client expects.
     shards: Calls between shards.
     future: The pending outcome of a write.
     incarnation: Binding of destructive writes to the incarnation of their stream.

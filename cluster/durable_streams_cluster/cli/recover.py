@@ -134,7 +134,7 @@ def _format_result(recovered: RecoveryResult) -> str:
     note = "This shard accepts writes once it has reached all other shards.\n" if _is_shard(recovered.before) else ""
     return (
         f"{logs.escape(recovered.before.directory)} now belongs to cluster {cluster}, with {node} as its only member.\n"
-        f"Start {node} as before. Then start the other nodes on empty directories, with --join and the peer address "
+        f"Start {node} as before. Then start the other nodes on new directories, with --join and the peer address "
         f"of {node}.\nDo not start any node on one of the other old directories.\n{note}"
     )
 

@@ -125,7 +125,7 @@ def _restore(options: argparse.Namespace) -> int:
     sys.stdout.write(
         f"Restored backup {backup.id} of cluster {backup.cluster}, taken at {backup.taken_at}, to "
         f"{options.directory}.\n{steps}\n"
-        "Then start other nodes on empty directories, with --join and its peer address.\n"
+        "Then start other nodes on new directories, with --join and its peer address.\n"
         "If the old cluster is still running, set DURABLE_STREAMS_WEBHOOKS_ALLOW=none, or both will call the same "
         "webhooks.\n"
     )

@@ -54,6 +54,7 @@ def shard_config(host: Config, shard: int, data_dir: str) -> Config:
             **{name: replace(getattr(listen, name), port=port) for name, port in ports.items()},
             "initial-cluster": ",".join(f"{member.node}={shard_peer(member.peer)}" for member in host.initial_cluster),
             "join": ",".join(str(shard_peer(seed)) for seed in host.join),
+            "moved-from": ",".join(str(shard_peer(address)) for address in host.moved_from),
             "directory": ",".join(map(str, directory)) if shard else "",
             "memory-budget": _divide_memory(host),
             "max-connections": max(limits.max_connections // host.shards, MIN_CONNECTIONS),
@@ -83,7 +84,7 @@ def _check_ports(host: Config) -> None:
                 reject(key, f"{user} would use port {port}, but the maximum is {_MAX_PORT}; choose a lower port")
             if port and users.setdefault(address, user) != user:
                 reject(key, f"{user} would use {address}, which {users[address]} uses; choose another port")
-    for seed in (*(member.peer for member in host.initial_cluster), *host.join):
+    for seed in (*(member.peer for member in host.initial_cluster), *host.join, *host.moved_from):
         if max(shard_ports(seed.port, 0, host.shards - 1).values()) > _MAX_PORT:
             raise ConfigError(f"the peer port of {seed} is too high for {host.shards} shards; check that address")
 

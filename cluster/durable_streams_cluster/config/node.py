@@ -148,6 +148,12 @@ class Config(ServerConfig):
         "initial-cluster", _MEMBERS, "", "members with which to bootstrap a new cluster"
     )
     join: tuple[Address, ...] = CLUSTER.flag("join", _PEERS, "", "peer addresses of a running cluster to join")
+    moved_from: tuple[Address, ...] = CLUSTER.flag(
+        "moved-from",
+        _PEERS,
+        "",
+        "previous peer addresses of nodes whose data directories were moved; never set it for a copy",
+    )
     shards: int = CLUSTER.flag(
         "shards",
         int_between(1, MAX_SHARDS),

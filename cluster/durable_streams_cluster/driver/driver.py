@@ -123,7 +123,7 @@ class Driver:
         """Wait until there is a leader and this node has caught up. On a removed node, this never returns."""
         while True:
             try:
-                await self.group.read_barrier()
+                await self.group.read_barrier(ignores_slots=True)
             except Unavailable:
                 if self.failure is not None:
                     raise

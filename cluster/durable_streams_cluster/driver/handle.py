@@ -14,13 +14,14 @@ from durable_streams_cluster.replica.read_barrier import ReadBarrier
 from durable_streams_cluster.streams.commands import AssignSlots, Command
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
+from durable_streams_proto.slots import DIRECTORY_STREAM
 
 COMMAND_OVERHEAD_BYTES = 512
 """Estimated fixed memory overhead of a proposed command, in bytes, excluding any stream data that it carries."""
 ISOLATION_TICKS = 300
 """After this many ticks without a leader, a node assumes that it is partitioned and that other nodes can serve."""
 _FAILED = "this node has failed and is stopping"
-_AWAITING_SLOTS = "this shard is starting and has no slots yet"
+_AWAITING_SLOTS = "this shard does not serve yet; the /readyz of its nodes gives the reason"
 
 
 class GroupHandle:
@@ -32,7 +33,8 @@ class GroupHandle:
         supervisor: Handles the errors of background work.
         metrics: The metrics of this node.
         is_awaiting_slots: Whether the group is a shard that may not serve yet. It then refuses reads and every command
-            except ``AssignSlots``, because a group without an assignment would act as the owner of all slots.
+            except ``AssignSlots``, because a group without an assignment would act as the owner of all slots. Only the
+            directory stays usable, because the shards must register before any of them serves.
     """
 
     def __init__(
@@ -80,7 +82,7 @@ class GroupHandle:
         if ready_loop.failure is not None or ready_loop.is_draining or self._removal.is_removed:
             self._check_available()  # Raises unless the node is only draining.
             raise ShuttingDown("this node is shutting down")
-        if self.is_awaiting_slots and type(command) is not AssignSlots:
+        if self.is_awaiting_slots and type(command) is not AssignSlots and command.path != DIRECTORY_STREAM:
             raise Unavailable(_AWAITING_SLOTS)
         try:
             command = self._admission.admit(command, size)
@@ -97,18 +99,19 @@ class GroupHandle:
         ready_loop.schedule_proposals()
         return future
 
-    async def read_barrier(self, path: str | None = None, *, renews: bool = False) -> None:
+    async def read_barrier(self, path: str | None = None, *, renews: bool = False, ignores_slots: bool = False) -> None:
         """Wait until ``view`` includes every write that was acknowledged before this call (Raft read index).
 
         Args:
             path: The stream to be read, if it has a TTL or an expiry time. The leader first expires it if it is due.
             renews: Whether the read also restarts that stream's sliding TTL.
+            ignores_slots: Whether to wait even while ``is_awaiting_slots``.
 
         Raises:
             Unavailable: No leader responded, or this node has failed or was removed.
         """
         self._check_available()
-        if self.is_awaiting_slots:
+        if self.is_awaiting_slots and not ignores_slots:
             raise Unavailable(_AWAITING_SLOTS)
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._replica.read(ReadBarrier(future, self._clock.monotonic_ms(), path, renews))

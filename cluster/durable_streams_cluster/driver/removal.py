@@ -1,7 +1,7 @@
 """Behavior of a node that was removed from its cluster, or replaced by another instance with the same name.
 
 No leader contacts a removed node, so the node rejects every request at once and does not wait for writes at shutdown.
-The process keeps running and keeps its data until the operator stops it and wipes the data directory.
+The process keeps running and keeps its data until the operator stops it.
 
 Removal is final: a committed removal is never reverted, and an instance ID is never reused (``raft.membership``). The
 node learns of its removal by applying the change, or from a peer that has applied it.
@@ -56,10 +56,10 @@ class Removal:
         self.is_removed = True
         self.notice = (
             f"removed from the cluster (reported by {source}); its data is kept. Next step: stop this node; to let "
-            f"it join again, empty {self._data_dir} and start it with --join"
+            f"it join again, keep {self._data_dir} and start it with a new --data-dir and --join"
         )
         log.warning(
-            "this node was removed from the cluster; stop it, or empty its data directory and restart it with --join",
+            "this node was removed from the cluster; stop it, or restart it with a new --data-dir and --join",
             extra={"fields": {"reported_by": source, "data_dir": self._data_dir}},
         )
         self._abandon_requests()

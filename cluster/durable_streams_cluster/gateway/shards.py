@@ -103,7 +103,7 @@ class ShardConnections:
         return [new_client(shard, partial(members, shard), partial(dial, shard)) for shard in range(count)]
 
     def _on_report(self, report: TopologyResponse) -> None:
-        # The map changes with the first report, or if the targets have been replaced by another deployment.
+        # The map changes only with the first report.
         slots = decode_slots(report.shards) if report.shards else SlotMap.even(1)
         if slots != self.router.slots:
             for client in self.clients:

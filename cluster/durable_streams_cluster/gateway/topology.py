@@ -7,6 +7,7 @@ from contextlib import aclosing
 from itertools import count
 
 from durable_streams_client.errors import AuthenticationError, DurableStreamError, PermissionDeniedError
+from durable_streams_client.transport.deployment import is_other_deployment
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.membership.topology import deployment_of
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -23,6 +24,8 @@ def describe_connection_failure(error: DurableStreamError, *, with_advice: bool 
     """Return why a call to a node failed. ``with_advice`` adds how to reach a node, for the operator."""
     if isinstance(error, AuthenticationError | PermissionDeniedError):
         return f"{TOKEN_REJECTED}: {error}"
+    if is_other_deployment(error):
+        return str(error)
     advice = "start a node there (durable-streams serve), or set --target to a node's --grpc address"
     return f"{error}. Next step: {advice}" if with_advice else str(error)
 
@@ -32,7 +35,7 @@ class TopologyWatcher:
 
     Args:
         targets: The configured addresses.
-        watch: Calls ``WatchTopology`` on an address.
+        watch: Calls ``WatchTopology`` on an address. It yields only reports of the first deployment that answered.
     """
 
     def __init__(
@@ -41,7 +44,7 @@ class TopologyWatcher:
         self.targets = tuple(targets)
         self._watch = watch
         self.deployment = ""
-        """The deployment ID. Empty until a target has responded."""
+        """The deployment ID. Empty until a target has responded, and constant afterwards."""
         self.shard_count = 1
         self.last_error: DurableStreamError | None = None
         """The reason why the last call failed."""
@@ -107,10 +110,7 @@ class TopologyWatcher:
                 async for report in reports:
                     if not (deployment := deployment_of(report)):
                         continue
-                    if deployment != self.deployment and address not in self.targets:
-                        return  # From this network, the advertised address reaches another deployment.
-                    if deployment != self.deployment:
-                        self.deployment, self._nodes = deployment, {}
+                    self.deployment = deployment
                     self._reports[address], self.shard_count = report, len(report.shards) or 1
                     self._update_nodes()
                     for listener in self.on_report:

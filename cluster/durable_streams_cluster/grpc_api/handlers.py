@@ -101,6 +101,7 @@ class StreamsHandlers:
         span_factory: "SpanFactory | None",
     ) -> None:
         self._backend = backend
+        self._deployment = ""
         self.budget = budget
         self._limits = limits
         self._metrics = metrics
@@ -113,6 +114,12 @@ class StreamsHandlers:
         self._decode_queue = WorkQueue()
         self._calls: dict[WriteCall | LinkCall, str] = {}
         """The open ``Write`` and ``Link`` calls, and their peers."""
+
+    def deployment(self) -> str:
+        """Return the deployment ID, which never changes once it is known. Until then, return an empty string."""
+        if not self._deployment and self._backend.value is not None:
+            self._deployment = deployment_of(self._backend.value.topology.current())
+        return self._deployment
 
     def reauthenticate(self) -> None:
         """End all streaming calls, so that their clients reconnect and authenticate again."""
@@ -234,7 +241,7 @@ class StreamsHandlers:
         backend = self._joined
         if backend.links is None:
             raise Unavailable("this is a gateway, not a node; set --target to a node's --grpc address")
-        if not (deployment := deployment_of(backend.topology.current())):
+        if not (deployment := self.deployment()):
             raise Unavailable("this node has not reached shard 0 yet")
         shards = backend.streams.shards if isinstance(backend.streams, Router) else [backend.streams]
         if shard >= len(shards):

@@ -14,7 +14,7 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 SHARD_KEY = "ds-shard"
 """Key of the request metadata of ``Link`` that names the shard, or ``ANY_SHARD`` for a control link."""
 DEPLOYMENT_KEY = "ds-deployment"
-"""Key of the initial metadata of ``Link`` that carries the node's deployment ID."""
+"""Metadata key of the deployment ID: the server's in initial metadata, and the expected one in a request."""
 MAX_BATCH_BYTES = 256 * KIB
 """Frames share a message up to this size, which a node accepts whatever its ``max-append-bytes``."""
 CLOSE_TIMEOUT_S = 1.0

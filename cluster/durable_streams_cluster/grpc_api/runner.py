@@ -6,14 +6,16 @@ from typing import Any, NoReturn, TypeVar
 import grpc
 from grpc.aio import ServicerContext
 
+from durable_streams_cluster.api.deployment import check_deployment
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.authenticator import Authenticator, Credentials
 from durable_streams_cluster.auth.principal import Authorize
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
-from durable_streams_cluster.grpc_api.auth import Caller, read_credentials
+from durable_streams_cluster.grpc_api.auth import Caller, read_credentials, read_metadata
 from durable_streams_cluster.grpc_api.disconnect import is_disconnect
 from durable_streams_cluster.grpc_api.errors import GRPC_STATUS_NAMES, RpcFailure, encode_error
+from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -29,8 +31,11 @@ Context = ServicerContext[Any, Any]
 class RpcRunner:
     """Runner of RPC handlers. It admits each call, converts errors to gRPC statuses and counts the results."""
 
-    def __init__(self, authenticator: Authenticator | None, clock: Clock, metrics: Metrics) -> None:
-        """Pass None as ``authenticator`` only if authentication is disabled."""
+    def __init__(
+        self, authenticator: Authenticator | None, clock: Clock, metrics: Metrics, deployment: Callable[[], str]
+    ) -> None:
+        """Pass None as ``authenticator`` only if authentication is disabled. ``deployment`` returns this server's."""
+        self._deployment = deployment
         self._authenticator = authenticator
         self._clock = clock
         self._metrics = metrics
@@ -70,6 +75,8 @@ class RpcRunner:
         try:
             caller = self.read_caller(context)
             await caller.admit(authorize, requests=requests, append_bytes=append_bytes, is_heartbeat=is_heartbeat)
+            if (expected := read_metadata(context, DEPLOYMENT_KEY)) is not None:
+                check_deployment(DEPLOYMENT_KEY, expected, self._deployment())
             response = await handler(caller)
         except (RpcFailure, BadRequest, ClusterError) as reason:
             error = encode_error(reason)

@@ -214,7 +214,7 @@ class GrpcServer:
         self._shared_address = shared_address
         self._sleep = sleep
         self._supervisor = Supervisor(metrics)
-        self._runner = RpcRunner(authenticator, SystemClock(), metrics)
+        self._runner = RpcRunner(authenticator, SystemClock(), metrics, streams.deployment)
         self._relay = None if authenticator is None else GrpcRelay(limits, streams.end_connection_calls)
         if authenticator is not None:
             authenticator.on_change.append(streams.reauthenticate)

@@ -76,7 +76,9 @@ class _StreamsServicer(StreamsServicer):
 
     async def Follow(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         async def follow(caller: Caller) -> None:
-            await context.send_initial_metadata(((MAX_READS_KEY, str(MAX_READS_PER_CALL)),))
+            await context.send_initial_metadata(
+                ((MAX_READS_KEY, str(MAX_READS_PER_CALL)), (DEPLOYMENT_KEY, self._handlers.deployment()))
+            )
             await self._handlers.follow(caller, context.read, context.write)
 
         # Each read is charged and authorized on its own.
@@ -107,6 +109,7 @@ class _StreamsServicer(StreamsServicer):
                 (
                     (MAX_APPEND_BYTES_KEY, str(self._handlers.max_append_bytes)),
                     (LAST_STREAM_ID_KEY, ",".join(map(str, self._handlers.last_stream_ids))),
+                    (DEPLOYMENT_KEY, self._handlers.deployment()),
                 )
             )
             await self._handlers.write(caller, context.read, context.write)

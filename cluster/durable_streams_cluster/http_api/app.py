@@ -11,6 +11,7 @@ from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from durable_streams_cluster.api import validation
 from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.api.deployment import check_deployment
 from durable_streams_cluster.api.interface import (
     StreamInfo,
     StreamService,
@@ -103,6 +104,7 @@ class HttpApp:
         public_url: str | None,
         cache_all_pages: bool,
         extensions: Sequence[HttpExtension],
+        deployment: Callable[[], str],
     ) -> None:
         """Build the application.
 
@@ -117,8 +119,10 @@ class HttpApp:
             public_url: Scheme, host and mount point for generated URLs. None uses those of each request.
             cache_all_pages: Whether caches may reuse pages that can be stale; see ``caching.cache_control``.
             extensions: Factories of additional routes.
+            deployment: Returns the deployment ID, or an empty string while it is unknown.
         """
         self._streams = streams
+        self._deployment = deployment
         self._limits = limits
         self._metrics = metrics
         self._path_cache = PathCache[bytes, str](partial(paths.decode_url_path, max_bytes=limits.max_path_bytes))
@@ -143,6 +147,7 @@ class HttpApp:
             paths=self._path_cache,
             auth=auth,
             catch_up=self._catch_up,
+            deployment=deployment,
         )
         self.begin = self._fast_path.begin
         """The fast-path entry point; see ``FastPath.begin``."""
@@ -187,11 +192,18 @@ class HttpApp:
             return
         if scope["type"] != "http":
             return
+        if any(name == h.DEPLOYMENT and value != self._deployment().encode() for name, value in scope["headers"]):
+            send = partial(self._send_with_deployment, send)
         meter = RequestMeter(self._metrics, scope, send)
         response = await self._serve(scope, receive, meter)
         if response is not None:
             meter.record(response.status)
             await respond(scope, send, response)
+
+    async def _send_with_deployment(self, send: Send, message: Message) -> None:
+        if message["type"] == "http.response.start" and (deployment := self._deployment()):
+            message = {**message, "headers": [*message["headers"], (h.DEPLOYMENT, deployment.encode())]}
+        await send(message)
 
     async def _serve(self, scope: Scope, receive: Receive, meter: RequestMeter) -> Response | None:
         raw_path: bytes = scope.get("raw_path") or quote(scope["path"]).encode()
@@ -210,6 +222,8 @@ class HttpApp:
             return self._serve_console(raw_path, scope, mount) or _serve_static(raw_path, method, scope, mount)
         try:
             headers = h.index(scope["headers"])
+            if (expected := headers.get(h.DEPLOYMENT, h.UNKNOWN_DEPLOYMENT)) != h.UNKNOWN_DEPLOYMENT:
+                check_deployment("Stream-Deployment", expected.decode("latin-1"), self._deployment())
             origin = self._origin(scope, headers, mount)
             request = Request(method, raw_path, scope["query_string"], headers, origin, scope, receive, meter.send)
             response = await self._dispatch(api, request, meter)

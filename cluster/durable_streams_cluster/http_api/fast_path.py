@@ -90,8 +90,10 @@ class FastPath:
         paths: PathCache[bytes, str],
         auth: HttpAuthenticator,
         catch_up: CatchUpReads,
+        deployment: Callable[[], str],
     ) -> None:
         self._streams = streams
+        self._deployment = deployment
         self._budget = budget
         self._limits = limits
         self._metrics = metrics
@@ -106,6 +108,9 @@ class FastPath:
 
     def begin(self, request: FastRequest) -> bool:
         """Accept the request and respond now or later, or return False without side effects to fall back to ASGI."""
+        expected = request.headers.get(h.DEPLOYMENT)
+        if expected is not None and (not expected or expected != self._deployment().encode()):
+            return False
         try:
             if request.method == "POST":
                 return self._begin_append(request)

@@ -15,10 +15,15 @@ from durable_streams_cluster.streams.offsets import Offset
 Headers = Mapping[bytes, bytes]
 RawHeaders = Sequence[tuple[bytes, bytes]]
 
+DEPLOYMENT = b"stream-deployment"
+UNKNOWN_DEPLOYMENT = b"unknown"
+"""The value of ``DEPLOYMENT`` with which a client asks for the deployment ID."""
+
 SINGLE_VALUED = frozenset(
     {
         b"authorization",
         b"content-type",
+        DEPLOYMENT,
         b"stream-ttl",
         b"stream-expires-at",
         b"stream-metadata",

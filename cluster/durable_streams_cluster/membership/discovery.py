@@ -27,6 +27,7 @@ async def rediscover_members(
     transport: PeerTransport,
     accept: PeerValidator,
     on_conflict: Callable[[str], None],
+    is_relocated: bool = False,
 ) -> None:
     """Probe ``seeds`` until a node of this cluster has answered at each, or all peers are connected.
 
@@ -37,12 +38,14 @@ async def rediscover_members(
         transport: The peer transport, to which discovered members are added.
         accept: Validates a node that answers. Returns the reason to reject it, or None to accept it.
         on_conflict: Called after each round with an explanation if a seed belongs to another cluster, else with "".
+        is_relocated: Whether the transport dials only some members, so that all seeds must be probed.
     """
     logged = set[str]()
     while True:
         dialed = set(transport.addresses.values())
         seeds = [address for address in seeds if parse_address(address) not in dialed]
-        if not seeds or (dialed and all(transport.is_connected(node) for node in transport.addresses)):
+        is_fully_connected = dialed and all(transport.is_connected(node) for node in transport.addresses)
+        if not seeds or (is_fully_connected and not is_relocated):
             on_conflict("")
             return
         responses = await asyncio.gather(*(_probe(address, local_info, rpc) for address in seeds))
@@ -52,7 +55,7 @@ async def rediscover_members(
                 conflict = (
                     f"seed address {address} belongs to cluster {info.cluster}, but this node belongs to cluster "
                     f"{local_info.cluster}, so clients that use both see different streams. Next step: stop one of "
-                    "the two nodes and restart it with an empty --data-dir"
+                    "the two nodes, keep its data directory, and restart it with a new --data-dir"
                 )
                 if conflict not in logged:
                     log.error("seed address belongs to another cluster", extra={"fields": {"error": conflict}})

@@ -8,6 +8,7 @@ from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.membership.join import ClusterJoiner, JoinResult, Persist, build_bootstrap_info
 from durable_streams_cluster.membership.manager import MembershipManager
+from durable_streams_cluster.membership.relocation import check_original_stopped
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.handshake import HandshakeError, PeerIdentity
@@ -49,21 +50,38 @@ class PeerEndpoint:
         handlers = TransportHandlers(
             on_payload=self._on_payload,
             on_lost=self._on_lost,
-            on_connected=self._on_lost,  # Payloads that were dropped while disconnected must be sent again.
+            on_connected=self._on_connected,
             accept=self._check_peer,
             on_moved=self._on_moved,
             rpc=self,
             on_stale_data_dir=self._on_stale_data_dir,
             on_removed=self._on_removed,
+            on_duplicate=self._on_duplicate,
         )
         self.transport = create_transport(PeerIdentity("", stored_identity.node, stored_identity.instance_id), handlers)
 
     async def bootstrap_or_join(
-        self, initial_cluster: Mapping[NodeId, str], join: Sequence[str], cluster: str = ""
+        self,
+        initial_cluster: Mapping[NodeId, str],
+        join: Sequence[str],
+        cluster: str = "",
+        moved_from: Sequence[str] = (),
     ) -> JoinResult:
         """Return once this node is a member; see ``ClusterJoiner.run``. The transport must be listening."""
-        address = str(Address(self._advertise_host, self.transport.port))
-        return await self._joiner.run(address, initial_cluster, join, cluster)
+        return await self._joiner.run(self.address, initial_cluster, join, cluster, moved_from)
+
+    @property
+    def address(self) -> str:
+        """The advertised address of the peer listener."""
+        return str(Address(self._advertise_host, self.transport.port))
+
+    async def check_move(self, moved_from: Sequence[str]) -> None:
+        """Raise ConfigError if ``moved_from`` lists this node's previous address, and the member still runs there.
+
+        Call this before the transport listens, because the previous address may be another name for the current one.
+        """
+        if (previous_address := self._joiner.stored_identity.address) in moved_from:
+            await check_original_stopped(self.rpc, self.bootstrap_info, previous_address)
 
     async def stop(self) -> None:
         """Close all peer connections and wait for a pending write of the identity file."""
@@ -114,6 +132,14 @@ class PeerEndpoint:
     def _on_lost(self, peer: NodeId) -> None:
         if (manager := self._manager.value) is not None:
             manager.on_lost(peer)
+
+    def _on_connected(self, peer: NodeId) -> None:
+        if (manager := self._manager.value) is not None:
+            manager.on_connected(peer)
+
+    def _on_duplicate(self, peer: NodeId, reason: str) -> None:
+        if (manager := self._manager.value) is not None:
+            manager.on_duplicate(peer, reason)
 
     def _on_moved(self, peer: NodeId, address: str) -> None:
         if (manager := self._manager.value) is not None:

@@ -4,11 +4,12 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.membership.relocation import Relocation, is_relocated
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import (
     Bootstrap,
@@ -45,12 +46,14 @@ class JoinResult:
         address: The advertised address of its peer listener.
         members: The known peer addresses of the members, including its own.
         seeds: The peer addresses of other nodes that it was started with.
+        relocation: Whether it may dial the addresses that its data directory stores.
     """
 
     stored_identity: StoredIdentity
     address: str
     members: Mapping[NodeId, str]
     seeds: Sequence[str]
+    relocation: Relocation = field(default_factory=Relocation)
 
 
 def build_bootstrap_info(stored_identity: StoredIdentity) -> BootstrapInfo:
@@ -101,7 +104,12 @@ class ClusterJoiner:
         )
 
     async def run(
-        self, address: str, initial_cluster: Mapping[NodeId, str], join: Sequence[str], cluster: str = ""
+        self,
+        address: str,
+        initial_cluster: Mapping[NodeId, str],
+        join: Sequence[str],
+        cluster: str = "",
+        moved_from: Sequence[str] = (),
     ) -> JoinResult:
         """Return once this node is a member. Without ``initial_cluster`` and ``join``, create a single-node cluster.
 
@@ -110,9 +118,11 @@ class ClusterJoiner:
             initial_cluster: The initial members (``--initial-cluster``).
             join: Peer addresses of an existing cluster (``--join``).
             cluster: The only cluster that the node may join. If empty, any cluster.
+            moved_from: The addresses from which the operator has moved data directories (``--moved-from``).
         """
         local = Member(self.stored_identity.node, self.stored_identity.instance_id, address, auto_promote=True)
         if not self.stored_identity.bootstrapped:
+            self.stored_identity = replace(self.stored_identity, address=address)  # Persisted with the cluster ID.
             if join:
                 await self._join(local, join, cluster)
             elif len(initial_cluster) > 1:
@@ -120,7 +130,11 @@ class ClusterJoiner:
             else:
                 await self._persist_identity(initial_members=(replace(local, auto_promote=False),), bootstrapped=True)
         seeds = [*(peer_address for node, peer_address in initial_cluster.items() if node != local.node), *join]
-        return JoinResult(stored_identity=self.stored_identity, address=address, members=self._members, seeds=seeds)
+        stored = self.stored_identity
+        relocation = Relocation(stored.address if is_relocated(stored, address, moved_from) else "", seeds)
+        return JoinResult(
+            stored_identity=stored, address=address, members=self._members, seeds=seeds, relocation=relocation
+        )
 
     async def _persist_identity(
         self,

@@ -7,7 +7,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.errors import CorruptData, StorageError, Unavailable
+from durable_streams_cluster.common.errors import ConfigError, CorruptData, StorageError, Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.driver.driver import Driver
@@ -61,7 +61,9 @@ class MembershipManager:
         client_address: The advertised gRPC address, which peers pass on to clients.
         on_payload: Receives the payloads that peers send.
         local_status: Returns this node's status.
+        on_fatal: Called if the data directory is a copy that must not run. The node must stop.
         machine: The machine name to advertise to peers, if any.
+        is_shard: Whether the cluster is one of several shards.
 
     Attributes:
         cluster_conflict: An explanation if a seed address belongs to another cluster, otherwise empty.
@@ -78,7 +80,9 @@ class MembershipManager:
         client_address: str,
         on_payload: OnPayload,
         local_status: Callable[[], NodeStatusResponse],
+        on_fatal: Callable[[ConfigError], None],
         machine: str = "",
+        is_shard: bool = False,
     ) -> None:
         self._joined = joined
         self._stored_identity = joined.stored_identity
@@ -88,7 +92,10 @@ class MembershipManager:
         self._persist = persist
         self._client_address = client_address
         self._local_status = local_status
+        self._on_fatal = on_fatal
         self._machine = machine
+        self._is_shard = is_shard
+        self._relocation = joined.relocation
         self.on_payload = on_payload
         self.cluster_conflict = ""
         self._configured = _member_addresses(self._membership)
@@ -113,15 +120,10 @@ class MembershipManager:
             max_feature_level=self._driver.identity.max_feature_level,
             machine=self._machine,
         )
-        # Prefer the last known addresses: the membership lacks address changes made while there was no leader. A node
-        # that has just joined knows no membership until the log arrives, and the leader may be dialing this node's old
-        # address.
-        last_known = {
-            node: address for node, address in stored_identity.peers if node in self._configured or not self._configured
-        }
-        self._transport.join_cluster(
-            identity, self._parse_peer_addresses({**self._configured, **last_known} or self._joined.members)
-        )
+        self._transport.join_cluster(identity, self._select_peer_addresses(self._stored_addresses()))
+        self._check_relocation()
+        if self._relocation.is_pending:
+            log.warning("dialing only seed addresses", extra={"fields": {"reason": self._relocation.explanation}})
         discover = partial(
             rediscover_members,
             self._joined.seeds,
@@ -130,6 +132,7 @@ class MembershipManager:
             transport=self._transport,
             accept=self.check_peer,
             on_conflict=self._set_cluster_conflict,
+            is_relocated=self._relocation.is_pending,
         )
         self._discovery_task = asyncio.get_running_loop().create_task(
             self._driver.supervisor.run("discovery", discover), name="discovery"
@@ -173,6 +176,11 @@ class MembershipManager:
             )
         if peer.startup_state is None:
             return None
+        for other in self._transport.connected_peers:
+            is_same_member = other.instance_id == peer.instance_id and other.node == peer.node
+            if is_same_member and other.startup_state not in (None, peer.startup_state):
+                text = f"another process of {peer.node} is connected from {other.address}"
+                return HandshakeError(RejectionReason.DUPLICATE, text)
         rollback = self._driver.check_peer(
             peer.node,
             instance_id=peer.instance_id,
@@ -184,6 +192,20 @@ class MembershipManager:
     def on_lost(self, peer: NodeId) -> None:
         """Report to the driver that messages to ``peer`` may have been lost."""
         self._driver.report_unreachable(peer)
+
+    def on_connected(self, peer: NodeId) -> None:
+        """Handle a completed handshake with ``peer``."""
+        self.on_lost(peer)  # Payloads that were dropped while disconnected must be sent again.
+        self._check_relocation()
+
+    def on_duplicate(self, peer: NodeId, reason: str) -> None:
+        """Fail the node, because ``peer`` stays connected to another process with the same data directory."""
+        self._on_fatal(
+            ConfigError(
+                f"{peer} refuses this node: {reason}, so one of the two data directories is a copy. Next step: run "
+                "only the original. To add a member, give it another --node name and a new --data-dir"
+            )
+        )
 
     def on_stale_data_dir(self, peer: NodeId, reason: str) -> None:
         """Fail the node, because ``peer`` has seen a later state of this node's data directory.
@@ -199,6 +221,7 @@ class MembershipManager:
     def on_moved(self, peer: NodeId, address: str) -> None:
         """Record the new address of ``peer``. The leader also updates the membership."""
         self._reported = {**self._reported, peer: address}
+        self._relocation.record_peer(peer, address)
         self._persist_addresses()
         self._propose_address_updates()
 
@@ -221,9 +244,36 @@ class MembershipManager:
             self._persist_addresses()
         elif isinstance(event, MembershipApplied):
             self._update_transport()  # A removed member is disconnected only once its removal is applied.
+            self._check_relocation()
+
+    def _stored_addresses(self) -> Mapping[NodeId, str]:
+        """Return the members' addresses according to the data directory."""
+        # Prefer the last known addresses: the membership lacks address changes made while there was no leader. A node
+        # that has just joined knows no membership until the log arrives, and the leader may be dialing this node's old
+        # address.
+        peers = self._stored_identity.peers
+        last_known = {node: address for node, address in peers if node in self._configured or not self._configured}
+        return {**self._configured, **last_known} or self._joined.members
+
+    def _check_relocation(self) -> None:
+        """Confirm a pending relocation if the stored addresses can no longer lead to another deployment."""
+        if not self._relocation.is_pending:
+            return
+        transport, stored = self._transport, self._stored_addresses()
+        connected = {node: str(at) for node, at in transport.addresses.items() if transport.is_connected(node)}
+        others = [node for node in self._membership.nodes or stored if node != self._stored_identity.node]
+        # The identity file keeps the addresses from before the relocation, but the membership may have changed since.
+        has_unmoved_peer = any(connected.get(node) == address for node, address in self._stored_identity.peers)
+        has_cluster_moved = all(node in connected and self._configured.get(node) == connected[node] for node in others)
+        if has_unmoved_peer or (has_cluster_moved and not self._is_shard):
+            self._relocation.confirmed.set()
+            transport.set_members(self._select_peer_addresses({**stored, **self._reported}))
+            self._persist_addresses()
+        elif has_cluster_moved:  # The other shards would not be able to tell a copy from the original.
+            self._on_fatal(ConfigError(self._relocation.explanation))
 
     def _update_transport(self) -> None:
-        self._transport.set_members(self._parse_peer_addresses({**self._configured, **self._reported}))
+        self._transport.set_members(self._select_peer_addresses({**self._configured, **self._reported}))
 
     def _propose_address_updates(self) -> None:
         """If this node leads, propose the current address of every member that has moved, including itself."""
@@ -237,13 +287,14 @@ class MembershipManager:
                 self._driver.change_membership(UpdateAddress(node, address), lambda _: None)
 
     def _persist_addresses(self) -> None:
-        """Save the peer addresses in the background, so that the node can rejoin if its store becomes corrupt."""
+        """Save this node's address and those of its peers in the background, unless a relocation is pending."""
         # A new member knows no membership until the log arrives. It keeps the addresses that it stored when it joined.
         addresses = {**(self._configured or dict(self._stored_identity.peers)), **self._reported}
         peers = tuple((node, address) for node, address in addresses.items() if node != self._stored_identity.node)
-        if self._stopped or not addresses or peers == self._stored_identity.peers:
+        updated = replace(self._stored_identity, peers=peers, address=self._joined.address)
+        if self._stopped or self._relocation.is_pending or updated == self._stored_identity:
             return
-        self._stored_identity = replace(self._stored_identity, peers=peers)
+        self._stored_identity = updated
         if self._persist_task is None or self._persist_task.done():
             persist = self._driver.supervisor.run("identity-file", self._persist_latest)
             self._persist_task = asyncio.get_running_loop().create_task(persist, name="identity")
@@ -257,8 +308,12 @@ class MembershipManager:
             except StorageError as error:  # Not fatal: the addresses are also available from other sources.
                 log.warning("failed to persist peer addresses", extra={"fields": {"error": str(error)}})
 
-    def _parse_peer_addresses(self, addresses: Mapping[NodeId, str]) -> dict[NodeId, Address]:
-        return {node: parse_address(text) for node, text in addresses.items() if node != self._stored_identity.node}
+    def _select_peer_addresses(self, addresses: Mapping[NodeId, str]) -> dict[NodeId, Address]:
+        return {
+            node: parse_address(address)
+            for node, address in addresses.items()
+            if node != self._stored_identity.node and self._relocation.may_dial(address)
+        }
 
     # ----------------------------------------------------------------------------------------------------- requests
 
@@ -276,7 +331,7 @@ class MembershipManager:
         if cluster not in ("", local_cluster):
             text = (
                 f"this is cluster {local_cluster}, not {cluster}. "
-                "A node from another cluster needs an empty --data-dir to join"
+                "A node from another cluster needs a new --data-dir to join"
             )
             return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
         if self._driver.status().is_leader and request == Remove(self._stored_identity.node):
@@ -290,7 +345,7 @@ class MembershipManager:
                 else self._propose(request)
             )
         leader = status.membership.member(status.leader) if status.leader is not None else None
-        if leader is None or forwarded:
+        if leader is None or forwarded or not self._relocation.may_dial(leader.address):
             text = status.removal_notice or "no leader is known; retry shortly"
             return self._reply(MemberChangeResponse.NO_LEADER, text)
         try:

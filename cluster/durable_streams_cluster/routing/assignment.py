@@ -26,7 +26,7 @@ def check_assignment(state: GroupState, shard: int, shard_count: int) -> bool:
     raise ConfigError(
         f"this node's data was created as {stored}, but the node is configured as {configured}. The shard count and "
         f"the shard number cannot be changed. Next step: start the node "
-        f"{stored_flags if state.shard_count > 1 else 'without --shards'}, or create a new cluster with empty data "
+        f"{stored_flags if state.shard_count > 1 else 'without --shards'}, or create a new cluster with new data "
         "directories"
     )
 
@@ -35,11 +35,16 @@ def _describe(shard: int, shard_count: int) -> str:
     return f"shard {shard} of {shard_count}" if shard_count > 1 else "a deployment with one shard"
 
 
-async def assign_slots(group: GroupHandle, shard: int, slots: SlotMap) -> None:
+def is_assigned(state: GroupState, shard: int, shard_count: int) -> bool:
+    """Return whether a group has its slots and, unless it is shard 0, its deployment ID. Raises ConfigError."""
+    return check_assignment(state, shard, shard_count) and (shard == 0 or bool(state.deployment))
+
+
+async def assign_slots(group: GroupHandle, shard: int, slots: SlotMap, deployment: str = "") -> None:
     """Return once the local replica has applied the shard's assignment. Raises ConfigError if it has another one."""
-    while not check_assignment(group.view.group_state(), shard, slots.shard_count):
+    while not is_assigned(group.view.group_state(), shard, slots.shard_count):
         try:
-            await group.propose(AssignSlots(shard, slots.shard_count, slots.ranges_of(shard)))
+            await group.propose(AssignSlots(shard, slots.shard_count, slots.ranges_of(shard), deployment))
         except ClusterError as error:
             if not (error.retryable or error.maybe_applied):
                 raise

@@ -34,6 +34,11 @@ class ShardEntry(msgspec.Struct, frozen=True):
     members: tuple[ShardMember, ...] = ()
     predecessor: str = ""
 
+    @property
+    def peer_addresses(self) -> list[str]:
+        """The known peer addresses of the members."""
+        return [member.peer_address for member in self.members if member.peer_address]
+
 
 class Directory(msgspec.Struct, frozen=True):
     """The shards of a deployment, by number, and their slots.
@@ -50,17 +55,30 @@ class Directory(msgspec.Struct, frozen=True):
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """A cluster's claim to serve as ``shard`` of ``shard_count``, with the ID of the backup that it came from."""
+    """A cluster's claim to serve as ``shard`` of ``shard_count``.
+
+    Attributes:
+        restored_from: The ID of the backup that the cluster came from, if any.
+        deployment: The deployment that the cluster's data belongs to. Empty if it has not registered in any.
+        moved_from: The leader's ``--moved-from`` addresses.
+    """
 
     shard: int
     shard_count: int
     entry: ShardEntry
     restored_from: str = ""
+    deployment: str = ""
+    moved_from: tuple[str, ...] = ()
 
 
 def create_directory(cluster: str, shard_count: int, restored_from: str = "") -> Directory:
     """Return the directory of a new deployment whose shard 0 has the ID ``cluster``. No shard is registered."""
     return Directory(cluster, SlotMap.even(shard_count).ranges, (ShardEntry(),) * shard_count, restored_from)
+
+
+def unregistered_shards(directory: Directory) -> list[int]:
+    """Return the numbers of the shards that have never registered."""
+    return [number for number, entry in enumerate(directory.shards) if not entry.cluster]
 
 
 def lists_cluster(directory: Directory, shard: int, cluster: str) -> bool:
@@ -72,8 +90,8 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
     """Return the directory with the shard's entry replaced.
 
     Raises:
-        ConfigError: The shard count or the backup differs, the shard belongs to another cluster, or the cluster is
-            another shard.
+        ConfigError: The shard count or the backup differs, the shard belongs to another cluster, the cluster is
+            another shard, or it is registered at other addresses.
     """
     shard, entry, shards = registration.shard, registration.entry, directory.shards
     refusal = f"cannot register cluster {entry.cluster} as shard {shard} of deployment {directory.deployment}"
@@ -87,17 +105,23 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
         raise ConfigError(
             f"{refusal}: this shard was {_describe_origin(registration.restored_from)}, but shard 0 was "
             f"{_describe_origin(directory.restored_from)}. Next step: restore all shards with the same --backup into "
-            "empty directories, or correct --directory"
+            "new directories, or correct --directory"
         )
     for number, other in enumerate(shards):
         if other.cluster == entry.cluster and number != shard:
             raise ConfigError(f"{refusal}: it is shard {number}. Next step: start this node with --shard {number}")
     current = shards[shard]
+    addresses = ",".join(current.peer_addresses)
     if current.cluster not in ("", entry.cluster, entry.predecessor):
-        addresses = ",".join(member.peer_address for member in current.members)
         raise ConfigError(
             f"{refusal}: cluster {current.cluster} serves that shard. Next step: correct --shard or --directory, or "
-            f"start this node with an empty data directory and --join {addresses}"
+            f"start this node with a new --data-dir and --join {addresses}"
+        )
+    claimed = {*entry.peer_addresses, *registration.moved_from}
+    if current.cluster == entry.cluster and addresses and claimed.isdisjoint(current.peer_addresses):
+        raise ConfigError(
+            f"{refusal}: that cluster is registered at {addresses}, so this node may run on an outdated copy. "
+            f"Next step: stop this node. If its members have replaced those, start it with --moved-from {addresses}"
         )
     return replace(directory, shards=(*shards[:shard], entry, *shards[shard + 1 :]))
 

@@ -1,8 +1,8 @@
 """A node's view of the directory, and the registration of its shard.
 
-A node adopts only a directory that lists its own cluster. Its cached copy therefore proves that its data directory
-belongs to the registered cluster. An unsafe recovery changes the cluster ID but keeps the copy, which entitles the new
-cluster to replace the old one. A backup does not contain the copy.
+A node adopts only a directory that lists its own cluster, and in which every shard has registered. Its cached copy
+therefore proves that its data directory belongs to the registered cluster. An unsafe recovery changes the cluster ID
+but keeps the copy, which entitles the new cluster to ask to replace the old one. A backup does not contain the copy.
 """
 
 import asyncio
@@ -12,9 +12,17 @@ from collections.abc import Callable, Sequence
 
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, ConfigError
-from durable_streams_cluster.routing.directory import Directory, Registration, ShardEntry, ShardMember, lists_cluster
+from durable_streams_cluster.routing.directory import (
+    Directory,
+    Registration,
+    ShardEntry,
+    ShardMember,
+    lists_cluster,
+    unregistered_shards,
+)
 from durable_streams_cluster.routing.directory_cache import DirectoryCache
 from durable_streams_cluster.routing.directory_service import REGISTER, WATCH
+from durable_streams_cluster.streams.view import GroupState
 
 log = logging.getLogger(__name__)
 
@@ -31,14 +39,15 @@ class DirectoryClient:
         shards: The calls to shard 0.
         cluster: The cluster ID of this node.
         cache: Keeps the directory across restarts.
-        is_recovered: Whether the shard's data has been through an unsafe recovery or a restore.
-        restored_from: Returns the ID of the backup from which the shard was restored, or an empty string.
+        group_state: Returns the shard's replicated state.
+        moved_from: The node's ``--moved-from`` addresses.
         members: Returns the shard's members if this node is its active leader, otherwise None.
-        on_change: Called when ``current`` has changed.
+        on_change: Called when ``current`` or ``registered_in`` has changed.
         on_refused: Called if the directory does not accept this node's cluster. The node must stop.
 
     Attributes:
-        current: The latest directory that lists this node's cluster or its predecessor. None until there is one.
+        current: The latest complete directory that lists this node's cluster. None until there is one.
+        registered_in: The ID of the deployment that lists this node's cluster, even if it is incomplete. Else empty.
         problem: The reason why ``current`` is None.
     """
 
@@ -48,8 +57,8 @@ class DirectoryClient:
         shards: ShardCalls,
         cluster: str,
         cache: DirectoryCache,
-        is_recovered: bool,
-        restored_from: Callable[[], str],
+        group_state: Callable[[], GroupState],
+        moved_from: Sequence[str],
         members: Callable[[], Sequence[ShardMember] | None],
         on_change: Callable[[], None],
         on_refused: Callable[[ConfigError], None],
@@ -57,23 +66,32 @@ class DirectoryClient:
         self._shards = shards
         self._cluster = cluster
         self._cache = cache
-        self._restored_from = restored_from
+        self._group_state = group_state
+        self._moved_from = tuple(moved_from)
         self._members = members
         self._on_change = on_change
         self._on_refused = on_refused
         self.current: Directory | None = None
+        self.registered_in = ""
         self.problem = "shard 0 has not answered yet"
         self._latest: Directory | None = None
         """The latest directory that shard 0 has sent, even if it does not list this node's cluster."""
         self._predecessor = ""
         self._has_changed = asyncio.Event()
-        self._cached = cache.load()
-        if self._cached is not None and len(self._cached.shards) == shards.slots.shard_count:
-            entry = self._cached.shards[shards.shard]
-            if entry.cluster == cluster:
-                self.current, self._predecessor = self._cached, entry.predecessor
-            elif is_recovered:  # Otherwise the store was wiped, and would issue the old cluster's offsets again.
-                self.current, self._predecessor = self._cached, entry.cluster
+        self._cached: Directory | None = None
+
+    def load_cache(self) -> None:
+        """Adopt the cached directory if it lists this node's cluster. Call this before the other methods run."""
+        cached = self._cached = self._cache.load()
+        if cached is None or len(cached.shards) != self._shards.slots.shard_count:
+            return
+        entry = cached.shards[self._shards.shard]
+        if entry.cluster == self._cluster:
+            self.current, self.registered_in, self._predecessor = cached, cached.deployment, entry.predecessor
+            self._on_change()
+        elif self._group_state().highest_lost_generation:
+            # Without a recovery, the store was wiped and would issue the old cluster's offsets again.
+            self._predecessor = entry.cluster
 
     @property
     def deployment_id(self) -> str:
@@ -119,7 +137,10 @@ class DirectoryClient:
                 entry = ShardEntry(self._cluster, tuple(members), self._predecessor)
                 if self._latest is None or self._latest.shards[shard : shard + 1] != (entry,):
                     with contextlib.suppress(ClusterError):  # ``follow`` reports why shard 0 is unavailable.
-                        registration = Registration(shard, shard_count, entry, self._restored_from())
+                        state = self._group_state()
+                        registration = Registration(
+                            shard, shard_count, entry, state.restored_from, state.deployment, self._moved_from
+                        )
                         if refusal := await self._shards.call(0, REGISTER, registration, timeout_s=CALL_TIMEOUT_S):
                             self._on_refused(ConfigError(refusal))
                             return
@@ -131,9 +152,14 @@ class DirectoryClient:
             self.problem = f"deployment {directory.deployment} has {len(directory.shards)} shards"
             return
         entry = directory.shards[shard]
-        if lists_cluster(directory, shard, self._cluster):
-            self._predecessor = entry.predecessor
-            if directory != self.current:
+        if (deployment := self._group_state().deployment) not in ("", directory.deployment):
+            self.problem = f"shard 0 belongs to deployment {directory.deployment}, but this shard to {deployment}"
+        elif lists_cluster(directory, shard, self._cluster):
+            self._predecessor, self.registered_in = entry.predecessor, directory.deployment
+            if missing := unregistered_shards(directory):
+                self.problem = f"these shards have not registered in the new deployment: {', '.join(map(str, missing))}"
+                self._on_change()
+            elif directory != self.current:
                 self.current = directory
                 self._has_changed.set()
                 self._on_change()
@@ -141,7 +167,8 @@ class DirectoryClient:
             self._on_refused(
                 ConfigError(
                     f"cluster {entry.cluster} has replaced this node's cluster as shard {shard} after an unsafe "
-                    "recovery. Next step: start this node with an empty data directory, so that it joins that cluster"
+                    "recovery. Next step: keep this data directory, which may have writes that the recovery lost, and "
+                    "start the node with a new --data-dir, so that it joins that cluster"
                 )
             )
         elif entry.cluster:

@@ -4,20 +4,25 @@ The directory is an internal stream. Each message is a complete version, and is 
 stream still ends with the version that it was derived from.
 """
 
-from collections.abc import AsyncGenerator
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from itertools import compress
 
 import msgspec
 
-from durable_streams_cluster.api.interface import Page, StreamService, Tail
+from durable_streams_cluster.api.interface import Page, Tail
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.routing.directory import (
     Directory,
     Registration,
+    ShardEntry,
     apply_registration,
     create_directory,
     lists_cluster,
 )
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, OffsetMismatch
@@ -32,12 +37,19 @@ REGISTER = Method("directory.register", Registration, str)
 WATCH = Method("directory.watch", bool, Directory)
 """Stream the directory, and then each later version. The request is ignored."""
 
+Probe = Callable[[str, str], Awaitable[object]]
+"""Takes a peer address and a cluster ID. Raises ConnectionError unless a member of that cluster answers there."""
+
 
 class DirectoryService:
     """The handlers of the directory's calls on a member of shard 0."""
 
-    def __init__(self, streams: StreamService, shards: ShardCalls, cluster: str) -> None:
+    def __init__(
+        self, group: GroupHandle, streams: LocalStreamService, shards: ShardCalls, cluster: str, probe: Probe
+    ) -> None:
         """Register the handlers. ``cluster`` is the cluster ID of this node."""
+        self._group = group
+        self._probe = probe
         self._streams = streams
         self._cluster = cluster
         shards.serve(REGISTER, self._register)
@@ -56,12 +68,35 @@ class DirectoryService:
                 directory = create_directory(self._cluster, registration.shard_count, registration.restored_from)
             else:
                 raise Unavailable("shard 0 has not registered yet")
+            if registration.deployment not in ("", directory.deployment):
+                # Not a refusal: this shard 0 may be the one that is wrong, and the other shard must keep running.
+                raise Unavailable(f"shard 0 belongs to deployment {directory.deployment}")
             try:
                 updated = apply_registration(directory, registration)
+                if (replaced := directory.shards[registration.shard]).cluster != entry.cluster:
+                    await self._check_stopped(replaced, registration.shard)
             except ConfigError as refusal:
                 return str(refusal)
             if updated == stored or await self._write(updated, tail):
                 return ""
+
+    async def _check_stopped(self, entry: ShardEntry, shard: int) -> None:
+        """Raise ConfigError if any member of a registered cluster answers."""
+
+        async def answers(address: str) -> bool:
+            try:
+                await self._probe(address, entry.cluster)
+            except ConnectionError:
+                return False
+            return True
+
+        addresses = entry.peer_addresses
+        if running := list(compress(addresses, await asyncio.gather(*map(answers, addresses)))):
+            raise ConfigError(
+                f"cannot replace cluster {entry.cluster} as shard {shard}: it still runs at {','.join(running)}. "
+                "Next step: if that cluster has a majority, keep it and do not start this recovered data directory. "
+                "Otherwise, stop its nodes and start this node again"
+            )
 
     async def _watch(self, _: bool) -> AsyncGenerator[Directory, None]:
         last_sent = None
@@ -75,7 +110,8 @@ class DirectoryService:
 
     async def _read(self) -> tuple[Directory | None, Offset | None]:
         """Return the latest version, if any, and the stream's tail offset, if the stream exists."""
-        page = await self._streams.read(DIRECTORY_STREAM, Tail(1))
+        await self._group.read_barrier(ignores_slots=True)
+        page = await self._streams.read(DIRECTORY_STREAM, Tail(1), linearizable=False)
         if not isinstance(page, Page):
             return None, None
         return msgspec.json.decode(page.bodies[-1], type=Directory) if page.records else None, page.next

@@ -10,13 +10,15 @@ from durable_streams_cluster.routing.messages import ShardStatus
 UNAVAILABLE = ShardStatus(is_leader=False, leader="", last_stream_id=0, is_available=False)
 
 
-def member_status(group: GroupHandle, local: StreamService, address_of: Callable[[NodeId], str]) -> ShardStatus:
+def member_status(
+    group: GroupHandle, local: StreamService, address_of: Callable[[NodeId], str], *, ignores_slots: bool = False
+) -> ShardStatus:
     """Return a node's status for its own shard. ``address_of`` returns a member's address, or an empty string."""
-    leader = group.leader
+    leader, is_starting = group.leader, group.is_awaiting_slots and not ignores_slots
     return ShardStatus(
         is_leader=group.is_leader,
         leader=address_of(leader) if leader is not None else "",
         last_stream_id=local.last_stream_id(""),
-        is_available=leader is not None and not (group.is_awaiting_slots or group.is_isolated or group.has_failed),
+        is_available=leader is not None and not (is_starting or group.is_isolated or group.has_failed),
         term=group.term,
     )

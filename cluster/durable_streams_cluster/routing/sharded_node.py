@@ -14,14 +14,15 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.routing.assignment import RETRY_INTERVAL_S, assign_slots, check_assignment
+from durable_streams_cluster.membership.relocation import Relocation
+from durable_streams_cluster.routing.assignment import RETRY_INTERVAL_S, assign_slots, is_assigned
 from durable_streams_cluster.routing.balancer import LeaderBalancer
 from durable_streams_cluster.routing.calls import NoStreams, RoutedShardCalls
 from durable_streams_cluster.routing.channel import Channel, Dialer
 from durable_streams_cluster.routing.directory import ShardMember
 from durable_streams_cluster.routing.directory_cache import DirectoryCache
 from durable_streams_cluster.routing.directory_client import DirectoryClient
-from durable_streams_cluster.routing.directory_service import REGISTER, WATCH, DirectoryService
+from durable_streams_cluster.routing.directory_service import REGISTER, WATCH, DirectoryService, Probe
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
 from durable_streams_cluster.routing.link_writes import UseTraceParent
@@ -52,6 +53,9 @@ class ShardedNode:
         connected_members: Returns this node and the members of its shard that it is connected to, by name.
         create_dialer: Returns the carrier of the links to a shard. It gets the shard and a source of the deployment ID.
         cache: Keeps the directory across restarts.
+        relocation: While it is pending, this node ignores the cache, contacts no other shard and does not serve.
+        moved_from: The node's ``--moved-from`` addresses.
+        probe: Tests whether a cluster that is to be replaced still runs.
         limits: The limits of each link.
         budget: The budget for responses that have not been sent yet.
         metrics: The metrics of this process.
@@ -79,6 +83,9 @@ class ShardedNode:
         connected_members: Callable[[], Mapping[NodeId, ShardMember]],
         create_dialer: Callable[[int, Callable[[], str]], Dialer],
         cache: DirectoryCache,
+        relocation: Relocation,
+        moved_from: Sequence[str],
+        probe: Probe,
         limits: Limits,
         budget: ResponseBudget,
         metrics: Metrics,
@@ -88,6 +95,7 @@ class ShardedNode:
     ) -> None:
         self.shard = shard
         self._seeds = seeds
+        self._relocation = relocation
         self._dial_seed = create_dialer(0, lambda: "")
         self._driver = driver
         self._group = driver.group
@@ -104,14 +112,14 @@ class ShardedNode:
             shards=self.calls if shard == 0 else RoutedShardCalls(shard, slots, self._directory_shard_client),
             cluster=cluster,
             cache=cache,
-            is_recovered=self._is_recovered,
-            restored_from=lambda: self._group.view.group_state().restored_from,
+            group_state=self._group.view.group_state,
+            moved_from=moved_from,
             members=self._members_to_register,
             on_change=self._on_directory_change,
             on_refused=on_fatal,
         )
         if shard == 0:
-            DirectoryService(self.local, self.calls, cluster)
+            DirectoryService(self._group, self.local, self.calls, cluster, probe)
         services: list[StreamService] = [self.local] * shard_count
         for other in range(shard_count):
             if other != shard:
@@ -133,13 +141,20 @@ class ShardedNode:
         self._balancer = LeaderBalancer(driver, self.calls, connected_members)
         self._may_serve = asyncio.Event()
         self._has_adopted_directory = asyncio.Event()
+        self._has_registered = asyncio.Event()
         self._group.is_awaiting_slots = True
-        self._serve_if_entitled()
+        self._is_cache_loaded = not relocation.is_pending
+        if self._is_cache_loaded:
+            self.directory.load_cache()
+            self._serve_if_entitled()
 
     # ------------------------------------------------------------------------------------------------------- lifecycle
 
     async def run(self) -> None:
         """Connect to the other shards, commit slots, watch the directory and balance leaders, until cancelled."""
+        if not self._is_cache_loaded:
+            await self._relocation.confirmed.wait()
+            self.directory.load_cache()
         for client in self.clients.values():
             client.start()
         await self._driver.supervisor.run_all(
@@ -158,16 +173,22 @@ class ShardedNode:
         """Wait until this node may serve its shard's slots. It may route to other shards before that."""
         await self._may_serve.wait()
 
+    async def wait_until_registered(self) -> None:
+        """Wait until the directory lists this node's cluster. Other shards may not have registered yet."""
+        await self._has_registered.wait()
+
     def check_assigned(self) -> tuple[bool, str]:
         """Return the result of the readiness check of this node's own shard."""
         name = f"shard {self.shard} of {self._slots.shard_count}"
         if self._may_serve.is_set():
             return True, name
-        if self.shard == 0 or self.directory.current is not None:
+        if self._relocation.is_pending:
+            return False, self._relocation.explanation
+        if self.directory.current is not None:
             return False, f"waiting for the slots of {name} to be committed"
         return False, (
-            f"waiting to register as {name} ({self.directory.problem}). "
-            "Next step: if this persists, check that shard 0 runs and that --directory lists its peer addresses"
+            f"waiting to serve as {name} ({self.directory.problem}). Next step: if this persists, check that every "
+            "shard runs on its own data directory, and that --directory lists the peer addresses of shard 0"
         )
 
     def accept(self, channel: Channel, deployment_id: str) -> None:
@@ -197,7 +218,11 @@ class ShardedNode:
         return self.clients[shard] if self.directory.deployment_id else self._seed_client
 
     def _on_directory_change(self) -> None:
-        self._has_adopted_directory.set()
+        self._has_registered.set()
+        if self.directory.current is not None:
+            self._has_adopted_directory.set()
+        if self.shard == 0:
+            self._serve_if_entitled()  # At once, because the other shards start to route to this one.
         self._notify()
 
     async def _close_seed_client(self) -> None:
@@ -210,11 +235,16 @@ class ShardedNode:
     def _is_recovered(self) -> bool:
         return self._group.view.group_state().highest_lost_generation > 0
 
+    @property
+    def _is_assigned(self) -> bool:
+        return is_assigned(self._group.view.group_state(), self.shard, self._slots.shard_count)
+
     async def _commit_slots(self) -> None:
         """Commit the shard's assignment if it has none.
 
         A shard registers first, so that a cluster that the directory refuses never serves. Shard 0 cannot, because the
-        directory is in one of its slots.
+        directory is in one of its slots. No shard serves until all have registered: a shard 0 that was lost or restored
+        alone starts a new deployment, in which the other shards never register.
         """
         try:
             while not self._serve_if_entitled():
@@ -222,7 +252,7 @@ class ShardedNode:
                     await self._check_no_other_deployment()
                     await assign_slots(self._group, self.shard, self._slots)
                 elif self.shard > 0 and self.directory.current is not None:
-                    await assign_slots(self._group, self.shard, self._slots)
+                    await assign_slots(self._group, self.shard, self._slots, self.directory.deployment_id)
                 else:
                     await asyncio.sleep(RETRY_INTERVAL_S)
         except ConfigError as error:
@@ -247,14 +277,14 @@ class ShardedNode:
             seed = self._seeds[answers.index(True)]
             raise ConfigError(
                 f"cannot create shard 0: another cluster serves that shard at {seed}. Next step: correct --shard or "
-                f"--directory, or start this node with an empty data directory and --join {seed}"
+                f"--directory, or start this node with a new --data-dir and --join {seed}"
             )
 
     def _serve_if_entitled(self) -> bool:
         """Start to serve the shard's slots if this node's cluster is entitled to them. Raises ConfigError."""
-        is_assigned = check_assignment(self._group.view.group_state(), self.shard, self._slots.shard_count)
-        # The assignment implies a registration, unless the data was inherited from another cluster.
-        if is_assigned and (self.shard == 0 or self.directory.current is not None or not self._is_recovered):
+        # Except on shard 0, the assignment implies a registration, unless the data was inherited from another cluster.
+        is_registered = self.directory.current is not None or (self.shard > 0 and not self._is_recovered)
+        if self._is_assigned and is_registered:
             self._group.is_awaiting_slots = False
             self._may_serve.set()
         return self._may_serve.is_set()
@@ -265,9 +295,16 @@ class ShardedNode:
         """Call ``listener`` whenever the result of ``describe`` may have changed because of another shard."""
         self._listeners.append(listener)
 
+    @property
+    def deployment_id(self) -> str:
+        """The ID of the deployment that this node serves. Empty if it serves nothing yet."""
+        if self.directory.current is None and self._may_serve.is_set():
+            return self._group.view.group_state().deployment
+        return self.directory.deployment_id
+
     def describe(self) -> pb.TopologyResponse:
         """Return the fields of the topology that describe the deployment."""
-        topology = pb.TopologyResponse(deployment=self.directory.deployment_id, shard=self.shard)
+        topology = pb.TopologyResponse(deployment=self.deployment_id, shard=self.shard)
         directory = self.directory.current
         for number in range(self._slots.shard_count):
             members = self._members() if number == self.shard else self.directory.members_of(number)
@@ -312,12 +349,16 @@ class ShardedNode:
         ]
 
     def _members_to_register(self) -> list[ShardMember] | None:
-        return self._members() if self._driver.status().is_active_leader else None
+        has_directory_slot = self.shard > 0 or self._is_assigned
+        return self._members() if self._driver.status().is_active_leader and has_directory_slot else None
 
     def _link_status(self) -> ShardStatus:
         members = self._connected_members()
         return member_status(
-            self._group, self.local, lambda node: members[node].peer_address if node in members else ""
+            self._group,
+            self.local,
+            lambda node: members[node].peer_address if node in members else "",
+            ignores_slots=self.shard == 0,  # Shard 0 takes registrations before it serves.
         )
 
     def forwarding_status(self, shard: int) -> ShardStatus:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from durable_streams_cluster.admin.service import AdminBackend, AdminService
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.authenticator import Authenticator
+from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import GrpcLimits
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.node import Config
@@ -16,6 +17,7 @@ from durable_streams_cluster.grpc_api.server import GrpcServer
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.membership.join import JoinResult
 from durable_streams_cluster.membership.manager import MembershipManager
+from durable_streams_cluster.membership.relocation import Relocation, is_relocated
 from durable_streams_cluster.net.tls import TlsReloader
 from durable_streams_cluster.server.environment import Environment
 from durable_streams_cluster.server.features import GRPC_SERVICES
@@ -106,12 +108,17 @@ class NodeCore:
         assert self.peers is not None, "only a node with a peer listener can join a cluster"
         initial_cluster = {member.node: str(member.peer) for member in self._config.initial_cluster}
         join = [str(seed) for seed in self._config.join]
+        moved_from = [str(address) for address in self._config.moved_from]
+        await self.peers.check_move(moved_from)
         await self.peers.transport.start()
         if previous is None:
-            return await self.peers.bootstrap_or_join(initial_cluster, join)
+            return await self.peers.bootstrap_or_join(initial_cluster, join, moved_from=moved_from)
         # Try the configured addresses first: the peers may have moved since their addresses were stored.
         initial_peers = [address for node, address in initial_cluster.items() if node != previous.node]
-        seeds = list(dict.fromkeys([*initial_peers, *join, *(address for _, address in previous.peers)]))
+        stored_peers = () if is_relocated(previous, self.peers.address, moved_from) else previous.peers
+        seeds = list(dict.fromkeys([*initial_peers, *join, *(address for _, address in stored_peers)]))
+        if not seeds:
+            raise ConfigError(f"the store is corrupt, and {Relocation(previous.address).explanation}")
         log.warning(
             "requesting to rejoin the cluster; the corrupt store is left untouched until then",
             extra={"fields": {"cluster": previous.cluster, "seeds": ",".join(seeds), "hint": QUORUM_LOSS_HINT}},

@@ -91,7 +91,7 @@ def _check_single_node(config: Config, kv: Kv, stored_identity: StoredIdentity) 
         names = ", ".join(membership.nodes) or "members not known yet"
         raise ConfigError(
             f"{config.data_dir} belongs to a multi-node cluster ({names}), but an embedded node cannot have peers. "
-            "Next step: run it with durable-streams serve, or use an empty directory"
+            "Next step: run it with durable-streams serve, or use a new directory"
         )
 
 
@@ -175,14 +175,14 @@ def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
     if is_mismatch:
         raise CorruptData(
             f"the store in {config.data_dir} does not match the file 'identity', or that file was lost. "
-            "Next step: restore the file, or empty the directory so that the node rejoins its cluster"
+            "Next step: restore the file, or start the node on a new --data-dir, so that it rejoins its cluster"
         )
     if stored_identity.bootstrapped and not has_data:
         # The instance ID is written to the store before the node joins, so an empty store has been wiped. Starting with
         # it would forget the node's votes and acknowledged entries.
         raise CorruptData(
             f"{config.data_dir} belongs to a member of cluster {stored_identity.cluster}, but its store is empty. "
-            "Next step: restore the store, or also delete the file 'identity' so that the node rejoins its cluster"
+            "Next step: restore the store, or start the node on a new --data-dir, so that it rejoins its cluster"
         )
     check_assignment(StreamStore(kv).committed.group_state(), config.shard, config.shards)
     names = [member.node for member in config.initial_cluster]
@@ -195,7 +195,7 @@ def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
         member_names = ", ".join(member.node for member in stored_identity.initial_members)
         raise ConfigError(
             f"{config.data_dir} was bootstrapping a cluster with {member_names}, which may already be running. "
-            "Next step: pass the same --initial-cluster as before, or use an empty --data-dir"
+            "Next step: pass the same --initial-cluster as before, or use a new --data-dir"
         )
     membership = StreamStore(kv).membership() or stored_identity.initial_membership
     if len(names) > 1 and len(stored_identity.initial_members) == 1 and membership.nodes == (stored_identity.node,):

@@ -12,6 +12,7 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.config.server import ServerConfig
+from durable_streams_cluster.routing.directory_cache import DirectoryFile
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.storage.data_dir import check_shard_count, check_writable, shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile
@@ -44,6 +45,33 @@ def check_layout(config: Config) -> None:
     Every process runs this before it opens a store. Add new checks of the directory here.
     """
     check_shard_count(Path(config.data_dir), config.shards, is_one_process=not config.is_supervisor)
+    if config.is_supervisor:
+        _check_sibling_shards(config)
+
+
+def _check_sibling_shards(config: Config) -> None:
+    """Raise ConfigError if a host's shard directories come from different deployments, or one cannot be replaced."""
+    paths = [shard_data_dir(Path(config.data_dir), shard, config.shards) for shard in range(config.shards)]
+    caches = {path: cached for path in paths if (cached := DirectoryFile(path).load()) is not None}
+    if len({cached.deployment for cached in caches.values()}) > 1:
+        listing = ", ".join(f"{path} belongs to {cached.deployment}" for path, cached in caches.items())
+        raise ConfigError(
+            f"the shard directories belong to different deployments: {listing}. Next step: put back the directories "
+            "of one deployment"
+        )
+    if not caches or config.join or len(config.initial_cluster) > 1:
+        return  # The deployment is new, or a shard can be copied from another node.
+    sibling, cached = next(iter(caches.items()))
+    for path, entry in zip(paths, cached.shards, strict=False):
+        if path in caches:
+            continue
+        identity = IdentityFile(path).read()
+        if identity is None or identity.cluster != entry.cluster:
+            raise ConfigError(
+                f"{path} is missing, empty or restored alone, but {sibling} belongs to deployment {cached.deployment}. "
+                "Next step: mount or put back the original directory, pass --join if other nodes have this shard, or "
+                "restore all shards into a new --data-dir"
+            )
 
 
 def check_gateway(config: GatewayConfig) -> None:

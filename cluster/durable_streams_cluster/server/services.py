@@ -225,6 +225,7 @@ class NodeServices(Generic[F]):
             metrics=metrics,
             public_url=config.public_url,
             cache_all_pages=config.cache_all_pages,
+            deployment=grpc_handlers.deployment,
             extensions=[
                 *features.http,
                 partial(build_whoami_routes, server_kind="node"),
@@ -261,6 +262,7 @@ class NodeServices(Generic[F]):
             readiness=readiness.status,
             traffic=TrafficSampler(metrics, clock, identity.run_id).sample,
             rpc=endpoint.rpc if endpoint is not None else None,
+            relocation=peering.joined.relocation if peering is not None else None,
         )
         checkpoints = None
         self.membership: MembershipManager | None = None
@@ -274,7 +276,9 @@ class NodeServices(Generic[F]):
                 client_address=client_address,
                 on_payload=broadcaster.intercept(driver.deliver),
                 local_status=status.local_status,
+                on_fatal=on_fatal,
                 machine=config.machine,
+                is_shard=sharded is not None,
             )
             if isinstance(kv, RocksKv):
                 checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity)
@@ -332,7 +336,9 @@ class NodeServices(Generic[F]):
 
     async def _wait_until_serving(self) -> None:
         if self.sharded is not None:
-            await self.sharded.wait_until_assigned()
+            # An operator who starts shard 0 alone may wait for its ready line before starting the other shards.
+            is_started_first = self._config.shard == 0 and self._config.listen.shared_grpc is None
+            await (self.sharded.wait_until_registered() if is_started_first else self.sharded.wait_until_assigned())
         await self.driver.wait_until_serving()
 
     async def drain(self) -> None:

@@ -72,6 +72,9 @@ def build_sharded_node(
         connected_members=connected_members,
         create_dialer=peering.create_dialer,
         cache=peering.directory_cache,
+        relocation=joined.relocation,
+        moved_from=[str(address) for address in config.moved_from],
+        probe=peering.endpoint.rpc.get_status,
         limits=config.limits,
         budget=budget,
         metrics=metrics,
@@ -79,5 +82,5 @@ def build_sharded_node(
         traceparent=span_factory.current_traceparent if span_factory is not None else None,
         use_trace_parent=span_factory.use_parent if span_factory is not None else None,
     )
-    transport.accept_links(PeerLinkAcceptor(config.shard, lambda: node.directory.deployment_id, node.accept))
+    transport.accept_links(PeerLinkAcceptor(config.shard, lambda: node.directory.registered_in, node.accept))
     return node

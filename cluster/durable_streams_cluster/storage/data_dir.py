@@ -132,14 +132,14 @@ class DataDir:
             raise CorruptData(
                 f"{path} is corrupt: {error}. Nothing was changed. Next step: if the rest of {self.path} is intact, "
                 f'write {{"format": {SUPPORTED_FORMATS[-1]}}} to the file. Otherwise, restore the directory from a '
-                "backup or, in a cluster, empty the directory so that the node rejoins."
+                "backup or, in a cluster, start the node on a new --data-dir, so that it rejoins."
             ) from error
         if version not in SUPPORTED_FORMATS:
             raise StorageError(
                 f"{path} specifies data format {version!r}; this version reads up to {SUPPORTED_FORMATS[-1]}. "
                 "Nothing was changed. Next step: start the version of durable-streams-cluster that wrote it, or a "
                 "newer one. If no other version has used this directory, the file is corrupt: restore the directory "
-                "from a backup or, in a cluster, empty the directory so that the node rejoins."
+                "from a backup or, in a cluster, start the node on a new --data-dir, so that it rejoins."
             )
 
 
@@ -167,7 +167,7 @@ def check_shard_count(root: Path, shards: int, *, is_one_process: bool = False) 
         stored = max(others)
         raise ConfigError(
             f"the data directory {root} was created with --shards {stored}, not {shards}, and the shard count cannot "
-            f"be changed. Next step: start with --shards {stored}, or use an empty --data-dir"
+            f"be changed. Next step: start with --shards {stored}, or use a new --data-dir"
         )
     if shards > 1 and is_one_process and counts:
         raise ConfigError(
@@ -177,7 +177,7 @@ def check_shard_count(root: Path, shards: int, *, is_one_process: bool = False) 
     if shards > 1 and not is_one_process and any(name in METADATA_FILES for name in names):
         raise ConfigError(
             f"the data directory {root} holds one shard, not {shards}, and the shard count cannot be changed. Next "
-            "step: start with --shards 1, or use an empty --data-dir. If it was created with --shard, pass that again"
+            "step: start with --shards 1, or use a new --data-dir. If it was created with --shard, pass that again"
         )
 
 

@@ -41,6 +41,8 @@ class StoredIdentity(msgspec.Struct, frozen=True):
 
     peers: tuple[tuple[NodeId, str], ...] = ()
     """The last known names and addresses of the other members. The node contacts them if its store is corrupt."""
+    address: str = ""
+    """The peer address at which the directory last ran (``membership.relocation``). Empty before its first run."""
 
     @property
     def initial_membership(self) -> Membership:
@@ -134,12 +136,12 @@ class IdentityFile:
         except (ValueError, RecursionError) as error:
             raise CorruptData(
                 f"{self._path} is corrupt: {error}. Nothing was changed. Next step: restore the file or, in a cluster, "
-                "empty the directory so that the node rejoins"
+                "start the node on a new --data-dir, so that it rejoins"
             ) from error
         if not checksum:
             raise StorageError(
                 f"{self._path} has no checksum: it was truncated or written by an unreleased build. Nothing was "
-                "changed. Next step: remove the file if this is a single-node cluster; otherwise, empty the directory"
+                "changed. Next step: restore the file or, in a cluster, start the node on a new --data-dir"
             )
         return identity
 

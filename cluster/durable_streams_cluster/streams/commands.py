@@ -265,6 +265,8 @@ class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
     shard_count: int
     ranges: tuple[SlotRange, ...]
     """The slots of this shard."""
+    deployment: str = ""
+    """The deployment ID. Empty for shard 0, which needs its slots before it can create the deployment."""
     path: ClassVar[str] = ""
     """Empty, because the command concerns no stream."""
 
@@ -510,7 +512,7 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         other_bytes=lambda c: sum(len(record.body) + COMPACTED_RECORD_OVERHEAD_BYTES for record in c.records),
         consumes_disk_space=lambda c: bool(c.records),
     ),
-    AssignSlots: CommandProperties[AssignSlots](),
+    AssignSlots: CommandProperties[AssignSlots](is_recovery_step=True),
     Pin: CommandProperties[Pin](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
     Unpin: CommandProperties[Unpin](is_expensive_to_apply=_always),
     ConfirmPin: CommandProperties[ConfirmPin](),

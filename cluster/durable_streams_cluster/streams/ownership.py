@@ -9,10 +9,13 @@ from durable_streams_cluster.streams.view import GroupState, PutGroup, StreamVie
 
 def assign_slots(state: GroupState, command: AssignSlots) -> tuple[SlotsAssigned | SlotsConflict, tuple[Write, ...]]:
     """Store the assignment, unless the group has another one or has already stored streams as the only shard."""
-    assigned = replace(state, shard=command.shard, shard_count=command.shard_count, slots=command.ranges)
+    assigned = replace(
+        state, shard=command.shard, shard_count=command.shard_count, slots=command.ranges, deployment=command.deployment
+    )
     if assigned == state or command.shard_count == state.shard_count == 1:
         return SlotsAssigned(), ()
-    if state.shard_count > 1 or state.next_stream_id > 1:
+    is_restored = replace(assigned, deployment="") == state
+    if not is_restored and (state.shard_count > 1 or state.next_stream_id > 1):
         return SlotsConflict(state.shard, state.shard_count), ()
     return SlotsAssigned(), (PutGroup(assigned),)
 

@@ -41,7 +41,7 @@ class RestorePoint(NamedTuple):
 def restore_group(state: GroupState, point: RestorePoint, jitter: int) -> GroupState:
     """Return the state of a group that is restored from a backup. See ``skip_lost_generations`` for ``jitter``."""
     state = skip_lost_generations(raise_generation_floor(state, point.generation_floor), jitter)
-    return replace(state, holds=(), restored_from=point.backup_id)
+    return replace(state, holds=(), restored_from=point.backup_id, deployment="")
 
 
 def recover_group(state: GroupState, jitter: int) -> GroupState:

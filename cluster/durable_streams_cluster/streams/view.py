@@ -80,6 +80,8 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     """The ID of the backup from which the group was last restored, or empty. All shards must agree on it."""
     is_recovering: bool = False
     """Whether the shard has yet to reconcile with the others after an unsafe recovery (see ``recovery``)."""
+    deployment: str = ""
+    """The ID of the deployment in which a shard other than shard 0 has registered. A restore clears it."""
 
     def owns(self, slot: int) -> bool:
         """Return whether this group serves the streams in ``slot``."""

@@ -51,6 +51,11 @@ OUTAGE_GRACE_S = 15.0
 
 The nodes of a healthy cluster do not start or stop at the same instant. This exceeds the default drain timeout.
 """
+DUPLICATE_GRACE_S = 10.0
+"""Time for which a peer must reject this node as a duplicate before that is reported.
+
+After a power loss, the peer keeps the connection of the previous process until its keepalive times out.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +85,8 @@ class DialerContext:
     """Called when a peer rejects this node because its data directory is stale (rolled back)."""
     on_removed: Callable[[NodeId], None]
     """Called when a peer rejects this node because it was removed from the cluster."""
+    on_duplicate: Callable[[NodeId, str], None]
+    """Called when a peer keeps rejecting this node because another process of the same member is connected."""
     source_ip: Callable[[NodeId], str | None]
     """Returns the IP address from which a peer is connected to this node, or None if it is not connected."""
     certificates: TlsReloader | None
@@ -116,6 +123,8 @@ class Dialer:
         """Whether the last error also occurs when a healthy peer starts or stops."""
         self._outage_since_ms: int | None = None
         """Monotonic time of the first error since the last stable connection."""
+        self._duplicate_since_ms: int | None = None
+        """Monotonic time of the first rejection as a duplicate since the last completed handshake."""
         self._attempts = 0
 
     @property
@@ -256,6 +265,12 @@ class Dialer:
             self._context.on_stale_data_dir(self.peer, detail)
         elif reason is RejectionReason.REMOVED:
             self._context.on_removed(self.peer)
+        elif reason is RejectionReason.DUPLICATE:
+            now_ms = self._context.backoff.clock.monotonic_ms()
+            if self._duplicate_since_ms is None:
+                self._duplicate_since_ms = now_ms
+            if now_ms - self._duplicate_since_ms >= 1000 * DUPLICATE_GRACE_S:
+                self._context.on_duplicate(self.peer, detail)
         return close_reason
 
     def _flush(self) -> None:
@@ -275,6 +290,7 @@ class Dialer:
 
     def _mark_connected(self, connection: "_LaneConnection") -> None:
         self._connection = connection
+        self._duplicate_since_ms = None
         self.last_error = ""
         self._connected_at_ms = self._context.backoff.clock.monotonic_ms()
         log.info("connected to peer", extra={"fields": self._log_fields()})

@@ -69,6 +69,8 @@ class RejectionReason(Enum):
     TARGET = "target"
     SELF_CONNECTION = "self_connection"
     INSTANCE_ID = "instance_id"
+    DUPLICATE = "duplicate"
+    """Another process of the same member is connected. If that lasts, the rejected node must stop."""
     STALE_DATA_DIR = "stale_data_dir"
     """The rejected node must stop using its data directory."""
     REMOVED = "removed"

@@ -44,6 +44,7 @@ class TransportHandlers:
         rpc: Handles one-shot RPCs.
         on_stale_data_dir: A peer rejected this node, with the given reason, because its data directory was rolled back.
         on_removed: A peer rejected this node because it was removed from the cluster.
+        on_duplicate: A peer keeps rejecting this node, with the given reason, because a copy of it is connected.
     """
 
     on_payload: OnPayload
@@ -54,6 +55,7 @@ class TransportHandlers:
     rpc: PeerRpcHandler
     on_stale_data_dir: Callable[[NodeId, str], None]
     on_removed: Callable[[NodeId], None]
+    on_duplicate: Callable[[NodeId, str], None]
 
 
 class TcpTransport:
@@ -108,6 +110,7 @@ class TcpTransport:
             on_connected=self._on_connected,
             on_stale_data_dir=self._on_stale_data_dir,
             on_removed=self._on_removed,
+            on_duplicate=self._on_duplicate,
             source_ip=self._listener.source_ip,
             certificates=certificates,
         )
@@ -279,6 +282,10 @@ class TcpTransport:
     def _on_removed(self, node: NodeId) -> None:
         if not self._stopped:
             self._handlers.on_removed(node)
+
+    def _on_duplicate(self, node: NodeId, reason: str) -> None:
+        if not self._stopped:
+            self._handlers.on_duplicate(node, reason)
 
     def _on_connected(self, node: NodeId) -> None:
         if not self._stopped:

@@ -13,6 +13,9 @@ only after a majority of the voters has persisted it.
 
 A failed call ends with a gRPC status and an Error in the binary trailer "ds-error-bin". If a single request of a Write
 call or a single read of a Follow call fails, its response carries the Error and the call continues.
+
+A call may carry the request metadata "ds-deployment". A server of another deployment rejects it with BAD_REQUEST.
+Write and Follow report the deployment ID under the same key in their initial metadata.
 """
 
 from collections import abc as _abc

@@ -79,7 +79,7 @@ def add_node_that_cannot_join_by_itself(targets: list[str], folder: Path) -> Non
         rows = {row["node"]: row for row in json.loads(admin(targets, "status", "-o", "json"))["members"]}
         assert (rows["n4"]["reachable"], rows["n4"]["voter"], rows["n4"]["auto_promote"]) == (True, False, False)
         assert admin(targets, "remove", "n4").startswith("n4 was removed from the cluster")
-        assert "removed member; join with an empty one" in admin(targets, "add", f"n4={address}", code=1)
+        assert "removed member; join with a new one" in admin(targets, "add", f"n4={address}", code=1)
         assert process.terminate() == 0
     finally:
         if process.running:

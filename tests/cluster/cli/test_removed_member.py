@@ -18,7 +18,7 @@ TEXT = {"content-type": "text/plain"}
 
 
 def reports_removal(server: Server) -> bool:
-    step = f"Next step: stop this node; to let it join again, empty {server.folder}/data and start it with --join"
+    step = f"to let it join again, keep {server.folder}/data and start it with a new --data-dir and --join"
     return f"its data is kept. {step}" in get_readiness(server)
 
 

@@ -27,7 +27,7 @@ def test_command_rejects_other_shard_count_and_creates_nothing(
     (tmp_path / file).touch()
     before = set(tmp_path.rglob("*"))
     assert main([*command.split(), "--data-dir", str(tmp_path)]) == 2
-    assert f"Next step: start with --shards {stored}, or use an empty --data-dir" in capsys.readouterr().err
+    assert f"Next step: start with --shards {stored}, or use a new --data-dir" in capsys.readouterr().err
     assert set(tmp_path.rglob("*")) == before
 
 

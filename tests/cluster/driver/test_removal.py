@@ -205,7 +205,7 @@ async def test_removal_is_logged_once_with_remedy(caplog: pytest.LogCaptureFixtu
             driver.mark_removed(peer)
     text = (
         "removed from the cluster (reported by n2); its data is kept. Next step: stop this node; "
-        "to let it join again, empty /somewhere and start it with --join"
+        "to let it join again, keep /somewhere and start it with a new --data-dir and --join"
     )
     assert driver.status().removal_notice == text
     (record,) = caplog.records

@@ -184,6 +184,7 @@ async def running_member(
             client_address="",
             on_payload=lambda *_: None,
             local_status=NodeStatusResponse,
+            on_fatal=member.driver.fail,
         )
         member.manager.set(manager)
         manager.start()

@@ -57,7 +57,9 @@ async def test_joins_when_a_member_lists_it() -> None:
         "membership must not be reported before it is persisted"
     )
     await asyncio.wait_for(joining, 60)
-    assert persisted == [StoredIdentity(NodeId("n4"), 4, "c-1", bootstrapped=True, peers=((N1.node, N1.address),))]
+    assert persisted == [
+        StoredIdentity(NodeId("n4"), 4, "c-1", bootstrapped=True, peers=((N1.node, N1.address),), address="d:4439")
+    ]
     assert joiner._members == {"n1": "a:4439", "n4": "d:4439"}
 
 

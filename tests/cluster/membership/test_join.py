@@ -161,7 +161,9 @@ async def test_bootstraps_single_node_cluster_without_peers() -> None:
         await node.start().running
         initial_members = (Member(N1, 7, "host:1"),)
         assert node.writes == [
-            StoredIdentity(N1, 7, derive_cluster_id(initial_members), initial_members, bootstrapped=True)
+            StoredIdentity(
+                N1, 7, derive_cluster_id(initial_members), initial_members, bootstrapped=True, address="host:1"
+            )
         ]
         assert node.joiner._members == {}
         assert node.joiner.on_bootstrap_info(BootstrapInfo(N2, 2)).bootstrapped
@@ -241,7 +243,7 @@ async def test_wiped_initial_member_joins_existing_cluster() -> None:
         net.handle_join = accept_joins(one)
         await wait_until_joined(wiped)
         peers = (N1, "host:1"), (N2, "host:2")
-        expected = StoredIdentity(N3, 30, cluster, bootstrapped=True, peers=peers)
+        expected = StoredIdentity(N3, 30, cluster, bootstrapped=True, peers=peers, address="host:3")
         assert wiped.writes == [expected], "a wiped node must not become an initial voter"
         address, request, requested_cluster = net.requests[-1]
         assert request == Join(Member(N3, 30, "host:3", is_voter=False, auto_promote=True))
@@ -271,7 +273,7 @@ async def test_join_retries_each_address_until_accepted() -> None:
         net.handle_join = accept_joins(leader)
         await wait_until_joined(joining)
         assert joining.writes == [
-            StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
+            StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),), address="host:4")
         ]
         assert joining.joiner._members == {N1: "host:1", N4: "host:4"}
 
@@ -324,7 +326,9 @@ async def test_join_resumes_after_crash_before_persisting() -> None:
     assert [request for _, request, _ in net.requests] == [
         Join(Member(N4, 4, "host:4", is_voter=False, auto_promote=True))
     ] * 2
-    assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
+    assert joining.disk == StoredIdentity(
+        N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),), address="host:4"
+    )
 
 
 async def test_initial_member_that_joins_own_cluster_keeps_initial_members() -> None:
@@ -343,7 +347,7 @@ async def test_initial_member_that_joins_own_cluster_keeps_initial_members() -> 
     late.initial, late.join = {}, ["host:1"]
     await wait_until_joined(late.start())
     assert late.disk.peers == ((N1, "host:1"), (N2, "host:2"))
-    assert replace(late.disk, peers=()) == StoredIdentity(
+    assert replace(late.disk, peers=(), address="") == StoredIdentity(
         N3, 3, nodes[0].disk.cluster, nodes[0].disk.initial_members, bootstrapped=True
     )
 
@@ -357,7 +361,9 @@ async def test_join_discards_initial_members_of_another_cluster() -> None:
     initial_members = (Member(N2, 2, "host:2"), Member(N4, 4, "host:4"))
     joining.disk = joining.initial_identity = StoredIdentity(N4, 4, derive_cluster_id(initial_members), initial_members)
     await wait_until_joined(joining.start())
-    assert joining.disk == StoredIdentity(N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),))
+    assert joining.disk == StoredIdentity(
+        N4, 4, leader.disk.cluster, bootstrapped=True, peers=((N1, "host:1"),), address="host:4"
+    )
 
 
 async def test_restart_does_not_bootstrap_again() -> None:

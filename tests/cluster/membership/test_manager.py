@@ -145,7 +145,7 @@ async def test_rejects_request_for_another_cluster() -> None:
     async with running_member(N1) as member:
         response = await member.change(Remove(N3), "c-2")
         assert response.result == MemberChangeResponse.REJECTED
-        assert response.message.startswith("this is cluster c-1, not c-2. A node from another cluster needs an empty")
+        assert response.message.startswith("this is cluster c-1, not c-2. A node from another cluster needs a new")
         assert not member.driver.changes or member.driver.changes == [UpdateAddress(N1, member.address)]
 
 
@@ -317,7 +317,7 @@ async def test_new_member_keeps_stored_addresses_until_log_arrives() -> None:
     joined = StoredIdentity(N1, 1, "c-1", bootstrapped=True, peers=STORED_IDENTITY.peers)
     async with running_member(None, joined) as member:
         pass
-    assert member.persisted == []
+    assert [stored_identity.peers for stored_identity in member.persisted] == [joined.peers]
     # One peer's new address must not replace the others, or the node would dial only that peer after a restart.
     async with running_member(None, joined) as member:
         member.endpoint.transport.add_discovered_peer(peer_at(N3, 3, "127.0.0.1:33"))

@@ -39,11 +39,12 @@ async def start_cluster(deployment: Deployment, shard: int, kv: StallingKv, cach
     return node
 
 
-async def stop_and_recover(node: ShardNode) -> StallingKv:
+async def stop_and_recover(node: ShardNode, *, is_restore: bool = False) -> StallingKv:
     """Stop a node, and change its group state as an unsafe recovery or a restore does."""
     await node.stop()
     kv, applied, batch = node.world.kv, node.group.view.applied, WriteBatch()
-    applied = replace(applied, group=skip_lost_generations(applied.group, 0))
+    group = skip_lost_generations(applied.group, 0)
+    applied = replace(applied, group=replace(group, deployment="") if is_restore else group)
     batch.put(ColumnFamily.DATA, keys.APPLIED_STATE, codecs.encode_applied(applied))
     kv.write(batch)
     return kv
@@ -129,6 +130,31 @@ async def test_recovered_shard_replaces_its_predecessor_in_the_same_deployment(s
         assert isinstance(await other.router.head(path), StreamInfo)
 
 
+@pytest.mark.parametrize("shard", [0, 1])
+async def test_recovered_copy_does_not_replace_a_running_shard(shard: int) -> None:
+    async with running_shards(2) as deployment:
+        previous = deployment.shards[shard]
+        deployment.running_elsewhere.add(previous.cluster)
+        node = await start_cluster(deployment, shard, await stop_and_recover(previous), previous.cache)
+        assert "it still runs at" in str(node.world.fatal[0])
+        assert not node.sharded.check_assigned()[0]
+        assert deployment.shards[1 - shard].sharded.describe().shards[shard].cluster == previous.cluster
+
+
+@pytest.mark.parametrize("keeps_cache", [False, True])
+async def test_empty_shard_0_does_not_serve_while_another_shard_has_data(keeps_cache: bool) -> None:
+    async with running_shards(2) as deployment:
+        await deployment.shards[0].stop()
+        if not keeps_cache:
+            deployment.shards[1].cache.directory = None
+        await deployment.restart(1)
+        node = await start_cluster(deployment, 0, StallingKv(), MemoryDirectoryCache())
+        assert "have not registered" in node.sharded.check_assigned()[1]
+        with pytest.raises(Unavailable):
+            await node.router.head(deployment.path_on(0))
+        assert deployment.shards[1].world.fatal == []
+
+
 async def test_replaced_cluster_stops_when_it_returns() -> None:
     async with running_shards(2) as deployment:
         old = deployment.shards[1]
@@ -152,9 +178,9 @@ async def test_restored_deployment_gets_a_new_id_and_forgets_the_old_addresses()
     async with running_shards(2) as deployment:
         path = deployment.path_on(1)
         await deployment.shards[0].router.submit(create(path))
-        stores = [await stop_and_recover(node) for node in deployment.shards]
+        stores = [await stop_and_recover(node, is_restore=True) for node in deployment.shards]
         first = await start_cluster(deployment, 0, stores[0], MemoryDirectoryCache())
-        assert first.sharded.directory.deployment_id == "new0"
+        assert first.sharded.directory.registered_in == "new0"
         assert first.sharded.directory.members_of(1) == ()
         await start_cluster(deployment, 1, stores[1], MemoryDirectoryCache())
         assert isinstance(await first.router.head(path), StreamInfo)

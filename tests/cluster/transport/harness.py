@@ -85,6 +85,7 @@ class Node:
         self.connected: list[NodeId] = []
         self.moved: list[tuple[NodeId, str]] = []
         self.stale_notices: list[tuple[NodeId, str]] = []
+        self.duplicate_notices: list[tuple[NodeId, str]] = []
         self.removal_notices: list[NodeId] = []
         self.backoffs: list[float] = []
         self.backoff_expires = True
@@ -101,6 +102,7 @@ class Node:
             rpc=rpc_handler or RejectingRpcHandler(),
             on_stale_data_dir=self._on_stale_data_dir,
             on_removed=self._on_removed,
+            on_duplicate=self._on_duplicate,
         )
         self.transport = TcpTransport(
             self.identity,
@@ -163,6 +165,10 @@ class Node:
 
     def _on_moved(self, peer: NodeId, address: str) -> None:
         self.moved.append((peer, address))
+        self._changed.set()
+
+    def _on_duplicate(self, peer: NodeId, reason: str) -> None:
+        self.duplicate_notices.append((peer, reason))
         self._changed.set()
 
     def _on_stale_data_dir(self, peer: NodeId, reason: str) -> None:

@@ -48,8 +48,8 @@ class Supervisor:
         if [record.message for record in self.exits if record.node == node.name][-EXITS_BEFORE_WIPE:] == [
             message
         ] * EXITS_BEFORE_WIPE:
-            if "empty the directory" not in message:
-                self.violations.append(f"{node.name} keeps exiting and does not advise wiping it: {message!r}")
+            if "on a new --data-dir" not in message:
+                self.violations.append(f"{node.name} keeps exiting and does not advise a new directory: {message!r}")
                 return
             members.wipe(node)
             self.wiped.append(node.name)

@@ -66,7 +66,7 @@ class FailingNode:
             self.recovered.set()
 
 
-WIPE_ADVICE = "identity is corrupt. Next step: empty the directory"
+WIPE_ADVICE = "identity is corrupt. Next step: start the node on a new --data-dir"
 RESTORE_ADVICE = "000012.sst is corrupt. Next step: restore a backup"
 
 

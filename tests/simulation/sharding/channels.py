@@ -131,7 +131,7 @@ async def dial(process: "ShardProcess", shard: int, deployment_id: Callable[[], 
     peer = listener.process if listener is not None else None
     if not isinstance(peer, type(process)) or not peer.is_serving or peer.node.cluster.shard != shard:
         raise ConnectionRefusedError("connection refused")
-    if not (peer_id := peer.sharded.directory.deployment_id) or deployment_id() not in ("", peer_id):
+    if not (peer_id := peer.sharded.directory.registered_in) or deployment_id() not in ("", peer_id):
         raise ConnectionError("handshake rejected")
     random = Random(node.random.getrandbits(62))
     local, remote = SimChannel(process, peer, random), SimChannel(peer, process, random)

@@ -61,7 +61,6 @@ class NodeDiscovery:
         """
         self._seeds = tuple(seeds)
         self._table, self._stub, self._metadata, self._random = table, stub, metadata, random
-        self._deployment = ""
         self._shards: Sequence[pb.Shard] = ()
         """All shards according to the latest report. Empty with one shard."""
         self._targets: dict[_Member, str | None] = {}
@@ -169,8 +168,7 @@ class NodeDiscovery:
     def _verify(self, target: str, report: pb.TopologyResponse) -> bool:
         """Return whether the expected node of the expected cluster responded. If so, add the target to the routes."""
         deployment, member = report.deployment or report.cluster, _Member(report.shard, report.node)
-        self._deployment = self._deployment or deployment
-        if deployment != self._deployment:
+        if not self._table.default.pin.accept(deployment):
             return False
         if target not in self._seeds and self._targets.get(member) != target:
             if (target, member) not in self._advertised():

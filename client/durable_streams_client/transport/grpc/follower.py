@@ -15,6 +15,7 @@ import grpc
 
 from durable_streams_client import errors
 from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.deployment import DEPLOYMENT_KEY
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
 from durable_streams_client.types import UNBOUNDED, Offset, Page, ReadBounds
@@ -197,9 +198,12 @@ class _Call:
 
     async def _exchange(self) -> None:
         # Write only after the node has accepted the call. A failed write would hide the reason for a rejection.
-        if MAX_READS_KEY not in dict(await self._rpc.initial_metadata() or ()):
+        metadata = dict(await self._rpc.initial_metadata() or ())
+        if MAX_READS_KEY not in metadata:
             await self._rpc.read()  # Raises the call's status.
             return
+        if not self._routes.pin.accept(metadata.get(DEPLOYMENT_KEY, "")):
+            return  # The call began before the client was pinned. The next one carries the pin.
         sender = asyncio.create_task(self._send_all())
         # Mark a send failure as retrieved. The next read reports it.
         sender.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -11,6 +11,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from durable_streams_client.errors import OutcomeUnknownError, UnavailableError
+from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_proto.slots import SlotMap
 
 if TYPE_CHECKING:
@@ -46,6 +47,8 @@ class Routes:
         """The timeout and the target of each active ``interrupt_if_stale`` block."""
         self.leader: str | None = None
         """The leader's target, if known. Writing to the leader saves a hop."""
+        self.pin = DeploymentPin()
+        """Shared by all routes of a client."""
 
     def add(self, target: str) -> None:
         """Add a target with the lowest priority, unless it is already known."""
@@ -166,6 +169,7 @@ class RoutingTable:
         """Return the routes to one of several shards, and start to use that shard."""
         if shard not in self.shards:
             self.shards[shard] = self.default.copy_targets()
+            self.shards[shard].pin = self.default.pin
             self.on_new_shard()
         return self.shards[shard]
 

@@ -13,6 +13,7 @@ from durable_streams_client._internal import encoding
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.transport.advice import find_advice
 from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.deployment import DEPLOYMENT_KEY, is_other_deployment
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.discovery import NodeDiscovery
@@ -92,7 +93,7 @@ class GrpcTransport:
             token: A bearer token, or a function that is called before each call to provide one.
             tls: The CA and client certificate, or None for plaintext.
         """
-        self._metadata = create_metadata_provider(token)
+        self._credentials = create_metadata_provider(token)
         self._seeds = tuple(targets)
         self._tls = tls
         self._tls_files = tls.read() if tls is not None else None
@@ -105,6 +106,10 @@ class GrpcTransport:
         self._discovery = NodeDiscovery(targets, self._table, self._stub, self._metadata, RANDOM.random)
         self._closed = asyncio.Event()
         self.subscriptions = GrpcSubscriptions(self._channel, self._invoke)
+
+    def _metadata(self) -> tuple[tuple[str, str], ...]:
+        deployment = self._table.default.pin.deployment
+        return (*self._credentials(), (DEPLOYMENT_KEY, deployment)) if deployment else self._credentials()
 
     def shard_of(self, path: str) -> int:
         """Return the shard that stores the stream at ``path``, or 0 until a node has reported several shards."""
@@ -190,6 +195,8 @@ class GrpcTransport:
         call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=self._metadata())
         try:
             async for report in call:
+                if not self._table.default.pin.accept(report.deployment if report.shards else report.cluster):
+                    return  # The call began before the transport was pinned. The next one carries the pin.
                 yield report
         except grpc.aio.AioRpcError as error:
             raise decode_status(target, error) from None
@@ -237,7 +244,9 @@ class GrpcTransport:
                 response = await call(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
             failure = decode_status(target, error, is_write=is_write)
-            if isinstance(failure, errors.UnavailableError | errors.OutcomeUnknownError):
+            if isinstance(failure, errors.UnavailableError | errors.OutcomeUnknownError) or is_other_deployment(
+                failure
+            ):
                 routes.mark_failed(target, loop_time())
             raise failure from None
         except asyncio.CancelledError:

@@ -25,6 +25,7 @@ from durable_streams_client import errors
 from durable_streams_client._internal.retry import SLOW_ATTEMPT_S, Backoff, has_time_to_retry, to_unknown_outcome
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import with_advice
+from durable_streams_client.transport.deployment import DEPLOYMENT_KEY, is_other_deployment
 from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable, StubFactory
@@ -419,7 +420,7 @@ class Writer:
         self._wakeup.set()
 
     def _fail_all(self, failure: DurableStreamError) -> None:
-        """Fail all pending operations after an authentication or authorization error, which applies to all of them."""
+        """Fail all pending operations after the node has rejected the client's credentials or deployment ID."""
         for operation in list(self._pending.values()):
             if operation.in_flight or operation.maybe_applied:
                 self._abort(operation, str(failure), type(failure))
@@ -445,8 +446,10 @@ class Writer:
                     ended_cleanly = await self._run_stream(target)
             except grpc.aio.AioRpcError as error:
                 self._last_error = with_advice(f"{target}: {error.details()}")
-                if error.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
-                    self._fail_all(decode_status(target, error))
+                failure = decode_status(target, error)
+                is_denied = error.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
+                if is_denied or is_other_deployment(failure):
+                    self._fail_all(failure)
             except TimeoutError:
                 self._last_error = f"{target}: no connection within {CONNECT_TIMEOUT_S:g} s"
             except errors.UnavailableError as error:  # The node is stale, or the token provider failed.
@@ -483,6 +486,8 @@ class Writer:
                 if MAX_APPEND_BYTES_KEY not in metadata:
                     await call.read()  # The node rejected the call. This raises its status.
                     return False
+            if not self._routes.pin.accept(str(metadata.get(DEPLOYMENT_KEY, ""))):
+                return False  # The call began before the client was pinned. The next one carries the pin.
             self._max_append_bytes = int(metadata[MAX_APPEND_BYTES_KEY])
             self._set_last_stream_ids([int(text) for text in str(metadata.get(LAST_STREAM_ID_KEY, 0)).split(",")])
             reader = asyncio.ensure_future(self._read_all(call))

@@ -15,6 +15,7 @@ from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice, with_advice
 from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import codec
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
@@ -102,6 +103,7 @@ class HttpTransport:
         self._appends: set[asyncio.Task[AppendResult]] = set()
         self._requests: set[asyncio.Task[httpx.Response]] = set()
         self._params = dict(params or {})
+        self._pin = DeploymentPin()
         self._closed = False
         self._has_response = False
         """Whether the server has ever responded, which proves that the URL and the TLS options are right."""
@@ -288,7 +290,7 @@ class HttpTransport:
             (client or self._client).request(
                 method,
                 url,
-                headers=[*common, *headers],
+                headers=[*common, *headers, (b"stream-deployment", self._pin.deployment.encode() or b"unknown")],
                 content=body,
                 params={**self._params, **(params or {})} or None,
                 timeout=httpx.Timeout(remaining_s, connect=min(CONNECT_TIMEOUT_S, remaining_s)),
@@ -317,11 +319,26 @@ class HttpTransport:
             message += "; the request may or may not have taken effect"
             raise errors.OutcomeUnknownError(with_advice(message)) from None
         self._has_response, self._last_failure = True, ""
+        self._check_deployment(response)
         result = codec.Response(response.status_code, response.headers, response.content)
         if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
             raw_path = response.request.url.raw_path.decode()
             raise decode_error(result, method, raw_path, headers)
         return result
+
+    def _check_deployment(self, response: httpx.Response) -> None:
+        """Pin the first deployment that responds. Raise BadRequestError if another one has rejected the request."""
+        if "age" in response.headers:  # A cached response may be from an earlier deployment.
+            return
+        deployment = response.headers.get("stream-deployment", "")
+        if not self._pin.accept(deployment) and response.status_code == 400:
+            # The response to a HEAD has no body to quote.
+            raise errors.BadRequestError(
+                f"this client has used deployment {self._pin.deployment}, but this server belongs to deployment "
+                f"{deployment}, which has other data. Next step: check {self._base}. If the deployment was restored, "
+                "recovered or replaced on purpose, create a new client",
+                "Stream-Deployment",
+            )
 
     def _describe(self, error: httpx.RequestError) -> str:
         """Return the cause of a failed attempt."""

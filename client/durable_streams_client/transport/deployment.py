@@ -1,0 +1,27 @@
+"""The pinning of a client to the first deployment that answers it."""
+
+from durable_streams_client.errors import BadRequestError
+
+DEPLOYMENT_KEY = "ds-deployment"
+"""The gRPC metadata key of the deployment ID. It is also the ``field`` of the error from another deployment."""
+
+
+def is_other_deployment(error: Exception) -> bool:
+    """Return whether a gRPC server rejected a call because it belongs to another deployment."""
+    return isinstance(error, BadRequestError) and error.field == DEPLOYMENT_KEY
+
+
+class DeploymentPin:
+    """The deployment ID that a client sends with its requests, so that any other deployment rejects them.
+
+    Attributes:
+        deployment: Empty until a server has reported one.
+    """
+
+    def __init__(self) -> None:
+        self.deployment = ""
+
+    def accept(self, deployment: str) -> bool:
+        """Pin ``deployment`` if it is the first one. Return False if another one is pinned. Ignore an empty ID."""
+        self.deployment = self.deployment or deployment
+        return deployment in ("", self.deployment)
