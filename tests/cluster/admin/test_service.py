@@ -96,7 +96,7 @@ def test_does_not_notify_node_if_add_fails(result: "MemberChangeResponse.Result.
         (BootstrapInfo(NodeId("n5"), 5), "the node at d:4439: its name is n5, not n4"),
         (
             BootstrapInfo(N4.node, 4, "c-2", (), bootstrapped=True),
-            "n4 belongs to cluster c-2. Next step: start it with --join and an",
+            "n4 belongs to cluster c-2. Next step: start it with --join and a new",
         ),
         (
             BootstrapInfo(N4.node, 4, initial_cluster=((N4.node, "d:4439"),)),

@@ -19,7 +19,7 @@ TEXT = {"content-type": "text/plain"}
 
 def reports_removal(server: Server) -> bool:
     step = f"to let it join again, keep {server.folder}/data and start it with a new --data-dir and --join"
-    return f"its data is kept. {step}" in get_readiness(server)
+    return f"its data is kept. Next step: stop this node; {step}" in get_readiness(server)
 
 
 def is_listening(server: Server) -> bool:

@@ -453,8 +453,10 @@ async def gateway_link(directory: Path, shard: int, scopes: list[str]) -> AsyncI
     flags = {**LISTENERS, "peer": peer, "data-dir": str(directory / "data"), "auth-file": str(path)}
     flags |= {"shards": "2", "shard": "0", "directory": peer}
     node, ready = await open_node(Config.load(flags, {}, None), security_of(path), Metrics()), list[Addresses]()
+    flags |= {"peer": f"{LOOPBACK}:0", "shard": "1", "data-dir": str(directory / "other")}
+    other = await open_node(Config.load(flags, {}, None), security_of(path), Metrics())
     try:
-        await node.start(ready.append)
+        await asyncio.gather(node.start(ready.append), other.start(lambda _: None))
         target, token = str(ready[0].grpc), tokens.mint(SIGNING_KEY, allow=scopes)
         async with grpc.aio.insecure_channel(target) as channel:
             reports = StreamsStub(channel).WatchTopology(
@@ -467,6 +469,7 @@ async def gateway_link(directory: Path, shard: int, scopes: list[str]) -> AsyncI
             yield link
             link.close("the test has ended")
     finally:
+        await other.stop()
         await node.stop()
 
 

@@ -37,6 +37,8 @@ NOT_DESCRIBED = {
     *("content-range", "cookie", "sec-fetch-site"),
     # Header values and SSE fields that look like header names.
     *("100-continue", "cross-origin", "no-cache", "no-store", "same-origin", "x-gzip", "event", "data", "id"),
+    # It applies to every route, so docs/reference/http.md describes it once.
+    "stream-deployment",
     # The parts of a request that an error can name.
     *("body", "query"),
 }

@@ -5,6 +5,7 @@ import os
 import re
 import signal
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support.raw_http import Connection, RequestError
@@ -140,9 +141,13 @@ class Cluster:
 
     async def restart(self, *nodes: Node) -> None:
         """Start the stopped nodes concurrently, and wait until each has applied all previously committed entries."""
-        # Threads are limited, and a node becomes ready only with a majority of its shard, so start shard by shard.
-        stopped = sorted((node for node in nodes if not node.running), key=lambda node: node.shard)
-        await asyncio.gather(*(asyncio.to_thread(node.start, START_TIMEOUT_S) for node in stopped))
+        # Each node needs its own thread, because a new deployment serves only once all its shards have started.
+        stopped, loop = [node for node in nodes if not node.running], asyncio.get_running_loop()
+        threads = ThreadPoolExecutor(len(self.nodes))
+        try:
+            await asyncio.gather(*(loop.run_in_executor(threads, node.start, START_TIMEOUT_S) for node in stopped))
+        finally:
+            threads.shutdown(wait=False)
 
     def kill_all(self) -> None:
         """Kill all nodes that are still running."""
