@@ -35,7 +35,7 @@ SYNC_PREAMBLE = '''"""The blocking API, for applications without an event loop.
         chat.append({"text": "hi"})
 
 This module follows the asyncio API, but ``aclose`` is named ``close``, and it has no ``Worker.run``,
-``Consumer.commit_offset`` or ``Stream.get_content_type``.
+``Consumer.commit_offset``, ``Producer.replace_last`` or ``Stream.get_content_type``.
 
 Each client runs an event loop in a background thread, and several threads may share a client.
 """
@@ -69,6 +69,7 @@ TARGETS = {_blocking: (SYNC_PREAMBLE, ["DurableStreamError"]), state_blocking: (
 ASYNC_ONLY = {
     "Client": "session",
     "Consumer": "commit_offset",
+    "Producer": "replace_last",
     "Rows": "apply_committed collect_changes committed index notify set_optimistic",
     "Stream": "get_content_type",
     "StreamDB": "failure is_live offset preload stream write_optimistic",

@@ -11,7 +11,7 @@
         chat.append({"text": "hi"})
 
 This module follows the asyncio API, but ``aclose`` is named ``close``, and it has no ``Worker.run``,
-``Consumer.commit_offset`` or ``Stream.get_content_type``.
+``Consumer.commit_offset``, ``Producer.replace_last`` or ``Stream.get_content_type``.
 
 Each client runs an event loop in a background thread, and several threads may share a client.
 """
@@ -747,6 +747,10 @@ class Producer(_blocking.Producer):
             DurableStreamError: An earlier batch failed (see ``flush``), or the content type could not be fetched.
         """
         return self._append(record)
+
+    def end_linger(self) -> None:
+        """Send the records appended so far as if ``linger_s`` had passed. Unlike ``flush``, this does not wait."""
+        self.loop.call(self.inner.end_linger)
 
     def append_batch(self, data: Any) -> Future[AppendResult]:
         """Send ``data`` as a batch of its own, which is stored atomically. Waits for buffer space, not for the commit.

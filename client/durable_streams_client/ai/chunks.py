@@ -3,8 +3,10 @@
 import json
 import logging
 from codecs import BOM_UTF8
-from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping
 from typing import Any
+
+from durable_streams_client._internal.encoding import dump_json
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +38,16 @@ async def iter_chunks(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
             raise TypeError(f"a chunk must be a mapping, a pydantic model or SSE text, not {type(item).__name__}")
     for chunk in parser.feed(SseParser.END_OF_EVENT):
         yield chunk
+
+
+def encode_chunk(chunk: Chunk) -> bytes:
+    """Serialize a chunk. Unlike the producer's encoder, this accepts a delta that ends with half a surrogate pair."""
+    return dump_json(chunk, (",", ":"), strict=True)
+
+
+def encode_chunks(chunks: Iterable[Chunk]) -> bytes:
+    """Serialize chunks as one append, such as the final message of a lease."""
+    return b"[%b]" % b",".join(map(encode_chunk, chunks))
 
 
 class SseParser:

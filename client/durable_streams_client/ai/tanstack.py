@@ -16,7 +16,8 @@ from durable_streams_client.ai.ag_ui import (
     marker,
     sanitize_event,
 )
-from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
+from durable_streams_client.ai.chunk_writer import ChunkWriter
+from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.paths import chat_path
 from durable_streams_client.ai.tanstack_messages import (
     Message,
@@ -28,12 +29,10 @@ from durable_streams_client.ai.tanstack_messages import (
 from durable_streams_client.ai.writer import (
     DEFAULT_ERROR_TEXT,
     DRAIN_TIMEOUT_S,
+    FLUSH_INTERVAL_S,
     LEASE_DURATION_S,
     NO_STORE,
-    PRODUCER_CONFIG,
     ResponseWriter,
-    encode_chunk,
-    encode_chunks,
     was_ended_by_other_client,
 )
 from durable_streams_client.client import Client
@@ -46,7 +45,7 @@ from durable_streams_client.errors import (
     StreamExistsError,
     TooLargeError,
 )
-from durable_streams_client.streams.producer import Producer
+from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import MAX_READ_COUNT, Stream
 from durable_streams_client.types import START, Offset, WriterLease
 
@@ -78,6 +77,7 @@ class ChatSessions(ResponseWriter):
         *,
         prefix: str = "sessions",
         ttl_s: int | None = None,
+        flush_interval_s: float = FLUSH_INTERVAL_S,
         drain_timeout_s: float = DRAIN_TIMEOUT_S,
         lease_duration_s: float = LEASE_DURATION_S,
         format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
@@ -88,13 +88,15 @@ class ChatSessions(ResponseWriter):
             client: The client for the cluster.
             prefix: The path prefix. A chat's stream is ``PREFIX/CHAT_ID``.
             ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
+            flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
+                token and all chunks other than deltas are sent at once. With 0, every delta is.
             drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
                 still running are then stopped and marked as finished.
             lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
             format_error: A function that converts an exception to the error text for readers. The default returns a
                 generic message, because exceptions can contain secrets.
         """
-        super().__init__(drain_timeout_s, lease_duration_s, format_error)
+        super().__init__(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
         self._client = client
         self._prefix = prefix
         self._ttl_s = ttl_s
@@ -164,7 +166,7 @@ class ChatSessions(ResponseWriter):
             await self.stop_response(chat_id)
             history = await _read_history(stream)
         echo = await _prepare_echo(stream, history, messages)
-        sink = _AgUiSink(stream, chat_id, self._lease_duration_s, self._format_expiry())
+        sink = _AgUiSink(stream, chat_id, self._producer_config, self._lease_duration_s, self._format_expiry())
         try:
             await sink.start(echo)
         except BaseException:
@@ -340,7 +342,9 @@ async def _stop_responses(stream: Stream, open_items: OpenItems, lease_duration_
 class _AgUiSink:
     """The ``writer.ResponseSink`` for AG-UI. It holds a producer lease on the chat's stream."""
 
-    def __init__(self, stream: Stream, chat_id: str, lease_duration_s: float, expiry_text: str) -> None:
+    def __init__(
+        self, stream: Stream, chat_id: str, config: ProducerConfig, lease_duration_s: float, expiry_text: str
+    ) -> None:
         producer_id = uuid4().hex
         self._start_marker = marker(RESPONSE_STARTED, producer_id)
         self._open_items = OpenItems(chat_id)
@@ -349,7 +353,8 @@ class _AgUiSink:
         self._terminal: Chunk | None = None
         """A terminal event, held back so that it can release the lease if it turns out to be the last event."""
         lease = WriterLease(lease_duration_s, self._final_message())
-        self.producer = stream.producer(producer_id, config=PRODUCER_CONFIG, lease=lease)
+        self.producer = stream.producer(producer_id, config=config, lease=lease)
+        self._writer = ChunkWriter(self.producer)
 
     async def start(self, echo: Sequence[Chunk]) -> None:
         """Commit the browser's messages, and then the start marker in an append of its own."""
@@ -382,13 +387,13 @@ class _AgUiSink:
         return await self._release(self._open_items.stop_events())
 
     async def _write(self, event: Chunk) -> None:
-        record = encode_chunk(event)
+        encode_chunk(event)  # An event that cannot be stored must fail before it starts or ends a part.
         if self._open_items.observe(event):
             # The final message must end a part before its start is stored, and until its end is stored. At worst it
             # repeats an end event, which pages ignore.
             await self.producer.flush()
             await self.producer.set_final_message(self._final_message())
-        await self.producer.append(record)
+        await self._writer.write(event)
 
     def _final_message(self) -> bytes:
         return encode_chunks(self._open_items.error_events(self._expiry_text))

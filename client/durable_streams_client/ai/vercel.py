@@ -10,17 +10,16 @@ from urllib.parse import quote
 
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
-from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
+from durable_streams_client.ai.chunk_writer import ChunkWriter
+from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.paths import chat_path
 from durable_streams_client.ai.writer import (
     DEFAULT_ERROR_TEXT,
     DRAIN_TIMEOUT_S,
+    FLUSH_INTERVAL_S,
     LEASE_DURATION_S,
     NO_STORE,
-    PRODUCER_CONFIG,
     ResponseWriter,
-    encode_chunk,
-    encode_chunks,
 )
 from durable_streams_client.client import Client
 from durable_streams_client.errors import LeaseExpiredError, StreamClosedError, StreamNotFoundError
@@ -67,6 +66,7 @@ class UIMessageStreams(ResponseWriter):
         *,
         prefix: str = "chats",
         ttl_s: int | None = DAY_S,
+        flush_interval_s: float = FLUSH_INTERVAL_S,
         drain_timeout_s: float = DRAIN_TIMEOUT_S,
         lease_duration_s: float = LEASE_DURATION_S,
         format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
@@ -79,13 +79,15 @@ class UIMessageStreams(ResponseWriter):
                 point of a ``ReadProxy``, such as ``/streams``.
             prefix: The path prefix. A chat's streams are under ``PREFIX/CHAT_ID/-/``.
             ttl_s: The time after its last read or append at which a response expires, in seconds. None means never.
+            flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
+                token and all chunks other than deltas are sent at once. With 0, every delta is.
             drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
                 still running then end with an ``abort`` chunk.
             lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
             format_error: A function that converts an exception to the error text for readers. The default returns a
                 generic message, because exceptions can contain secrets.
         """
-        super().__init__(drain_timeout_s, lease_duration_s, format_error)
+        super().__init__(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
         self._client = client
         self._read_url = read_url.rstrip("/")
         self._prefix = prefix
@@ -131,7 +133,8 @@ class UIMessageStreams(ResponseWriter):
         stream = self._client.stream(f"{self.stream_prefix(chat_id)}{name}", content_type=JSON_TYPE)
         lease = WriterLease(self._lease_duration_s, encode_chunks([_error_chunk(self._format_expiry())]))
         await stream.create(ttl_s=self._ttl_s, lease=lease)
-        write_task = self._start_writing(stream.path, source, _UIMessageSink(stream.producer(config=PRODUCER_CONFIG)))
+        sink = _UIMessageSink(stream.producer(config=self._producer_config))
+        write_task = self._start_writing(stream.path, source, sink)
         url = self._stream_url(stream.path)
         headers = {**NO_STORE, "Location": url, "Access-Control-Expose-Headers": "Location"}
         if mode == "immediate":
@@ -213,6 +216,7 @@ class _UIMessageSink:
 
     def __init__(self, producer: Producer) -> None:
         self.producer = producer
+        self._writer = ChunkWriter(producer)
         self._held_back: list[bytes] = []
         """A ``finish`` chunk. It is written with the close, so that the lease's error cannot follow it."""
 
@@ -220,10 +224,13 @@ class _UIMessageSink:
         # pydantic-ai emits this chunk for the SSE marker `[DONE]`. Closing the stream serves that purpose here.
         if chunk.get("type") == "done":
             return
-        self._held_back.append(encode_chunk(chunk))
-        while self._held_back and chunk.get("type") != "finish":
+        if chunk.get("type") == "finish":
+            self._held_back.append(encode_chunk(chunk))
+            return
+        while self._held_back:
             await self.producer.append(self._held_back[0])
             del self._held_back[0]
+        await self._writer.write(chunk)
 
     async def finish(self) -> Offset:
         return await self._close()

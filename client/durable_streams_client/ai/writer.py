@@ -7,12 +7,11 @@ producer, which the producer notices with its next append or heartbeat.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterable, Callable, Iterable
+from collections.abc import AsyncIterable, Callable
 from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Protocol, Self, cast
 
-from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.ai.chunks import Chunk, iter_chunks
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -29,9 +28,10 @@ from durable_streams_client.types import Offset
 
 log = logging.getLogger(__name__)
 
-PRODUCER_CONFIG = ProducerConfig(delivery_timeout_s=3600.0)
+DELIVERY_TIMEOUT_S = 3600.0
 """The timeout outlasts an outage, because only the producer that sent a batch can resend it safely."""
 DRAIN_TIMEOUT_S = 20.0
+FLUSH_INTERVAL_S = 0.05
 LEASE_DURATION_S = 5.0
 DEFAULT_ERROR_TEXT = "The response was interrupted. Please try again."
 """The default error text for readers. It is generic because an exception can contain secrets."""
@@ -68,8 +68,15 @@ class ResponseWriter:
     """The owner of a process's response tasks. Use it as a context manager for the application's lifetime."""
 
     def __init__(
-        self, drain_timeout_s: float, lease_duration_s: float, format_error: Callable[[Exception], str]
+        self,
+        flush_interval_s: float,
+        drain_timeout_s: float,
+        lease_duration_s: float,
+        format_error: Callable[[Exception], str],
     ) -> None:
+        if flush_interval_s < 0:
+            raise ValueError(f"flush_interval_s must not be negative, got {flush_interval_s}")
+        self._producer_config = ProducerConfig(linger_s=flush_interval_s, delivery_timeout_s=DELIVERY_TIMEOUT_S)
         self._drain_timeout_s = drain_timeout_s
         self._lease_duration_s = lease_duration_s
         self._format_error = format_error
@@ -151,13 +158,3 @@ def was_ended_by_other_client(error: DurableStreamError) -> bool:
     if isinstance(rejection, SequenceGapError):
         return rejection.expected_seq == 0  # The stream at this path has never seen the producer.
     return isinstance(rejection, ProducerFencedError | LeaseNotHeldError | StreamClosedError | StreamNotFoundError)
-
-
-def encode_chunk(chunk: Chunk) -> bytes:
-    """Serialize a chunk. Unlike the producer's encoder, this accepts a delta that ends with half a surrogate pair."""
-    return dump_json(chunk, (",", ":"), strict=True)
-
-
-def encode_chunks(chunks: Iterable[Chunk]) -> bytes:
-    """Serialize chunks as one append, such as the final message of a lease."""
-    return b"[%b]" % b",".join(map(encode_chunk, chunks))

@@ -46,9 +46,10 @@ class ProducerConfig:
     batch_records: int = 5_000
     """The maximum number of records in a batch."""
     linger_s: float = 0.0
-    """The time in seconds that a record waits for its batch to fill.
+    """The maximum time in seconds that a record waits for its batch to fill.
 
-    With 0, records still accumulate while an earlier batch is in flight.
+    The producers of one client that have the same value flush together, once per interval, which costs the client and
+    the cluster much less than separate appends. With 0, records still accumulate while an earlier batch is in flight.
     """
     max_in_flight: int = 8
     """The maximum number of batches that are sent but not yet acknowledged.
@@ -88,6 +89,15 @@ class Accumulator:
         self._records.append(record)
         self._bytes += len(record) + 1
         return self._bytes >= self._max_bytes or len(self._records) >= self._max_records
+
+    def replace_last(self, record: bytes) -> int | None:
+        """Replace the last record and return the growth in bytes, or return None if the batch would reach its limit."""
+        growth = len(record) - len(self._records[-1])
+        if self._bytes + growth >= self._max_bytes:
+            return None
+        self._records[-1] = record
+        self._bytes += growth
+        return growth
 
     def drain(self) -> list[bytes]:
         """Remove and return all records."""
@@ -177,8 +187,9 @@ class Producer:
         self._seq = 0
         self._buffered_bytes = 0
         self._has_committed = False
-        self._linger: asyncio.TimerHandle | None = None
-        """The timer of ``linger_s``, while the accumulated records are lingering."""
+        self._flush_timer = session.flush_timer(config.linger_s)
+        self._is_lingering = False
+        """Whether the accumulated records are waiting for the flush timer."""
         self._window: SendWindow | None = None
         """The window of the latest slot request. It changes once if the client learns that there are several shards."""
         self._has_requested_slot = False
@@ -224,18 +235,45 @@ class Producer:
         if not accumulator.fits(size):
             self._seal_batch()
             self._check_open()
-        loop = asyncio.get_running_loop()
-        ack: Acknowledgement = loop.create_future()
+        ack: Acknowledgement = asyncio.get_running_loop().create_future()
         self._acks.append(ack)
         self._buffered_bytes += cost
         if accumulator.add(data):
             self._seal_batch()
         elif len(self._acks) == 1:
             if self._config.linger_s:
-                self._linger = loop.call_later(self._config.linger_s, self._end_linger)
+                self._start_linger()
             else:
                 self._request_slot()
         return ack
+
+    def replace_last(self, ack: Acknowledgement, record: Any) -> bool:
+        """Replace the last record while it is still waiting for its batch, for example to merge two text deltas.
+
+        Args:
+            ack: The future that ``append`` returned for the record to replace. It then stands for the new record.
+            record: The new record, as for ``append``.
+
+        Returns:
+            Whether the record was replaced. If not, nothing has changed: the old record is no longer the last one, its
+            batch is complete, or the new record does not fit into the batch or the buffer.
+
+        Raises:
+            TypeError, ValueError: The record is empty or does not suit the stream's content type.
+        """
+        if not self._acks or self._acks[-1] is not ack:
+            return False
+        data = encode_record(record, self._stream.content_type or "")
+        if self._buffered_bytes + len(data) > self._config.buffered_bytes:
+            return False
+        growth = self._accumulator.replace_last(data)
+        self._buffered_bytes += growth or 0
+        return growth is not None
+
+    def end_linger(self) -> None:
+        """Send the records appended so far as if ``linger_s`` had passed. Unlike ``flush``, this does not wait."""
+        self._cancel_linger()
+        self._request_slot()
 
     async def append_batch(self, data: Any) -> Acknowledgement:
         """Send ``data`` as a batch of its own, which is stored atomically. Waits for buffer space, not for the commit.
@@ -450,21 +488,30 @@ class Producer:
 
     @property
     def _is_partial_batch_due(self) -> bool:
-        return bool(self._acks) and self._linger is None and not self._unacknowledged
+        return bool(self._acks) and not self._is_lingering and not self._unacknowledged
 
-    def _end_linger(self) -> None:
-        self._linger = None
-        self._request_slot()
+    def _start_linger(self) -> None:
+        if self._check_session():
+            self._is_lingering = True
+            self._flush_timer.add(self.end_linger)
+
+    def _cancel_linger(self) -> None:
+        if self._is_lingering:
+            self._is_lingering = False
+            self._flush_timer.discard(self.end_linger)
+
+    def _check_session(self) -> bool:
+        """Return whether this event loop may use the client's timer and window. If not, fail the producer."""
+        try:
+            self._session.check_usable()
+        except ClientClosedError as error:
+            self._fail(error)
+            return False
+        return True
 
     def _request_slot(self) -> None:
         """Queue for a slot in the shard's send window if a partial batch is due. Records accumulate meanwhile."""
-        if self._has_requested_slot or not self._is_partial_batch_due:
-            return
-        try:
-            self._session.check_usable()  # Only the client's event loop may use the window.
-        except ClientClosedError as error:
-            self._fail(error)
-        else:
+        if not self._has_requested_slot and self._is_partial_batch_due and self._check_session():
             self._has_requested_slot = True
             self._window = self._session.send_window(self._stream.path)
             self._window.request(self._send_partial_batch)
@@ -477,9 +524,7 @@ class Producer:
 
     def _seal_batch(self) -> None:
         """Turn the accumulated records into a numbered batch and queue it."""
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
+        self._cancel_linger()
         if self._acks:
             self._queue_batch(self._accumulator.drain())
             self._send_queued()
@@ -633,8 +678,7 @@ class Producer:
         unknown = OutcomeUnknownError(f"this batch was in flight when another batch failed: {error}")
         self._failure = error
         self._stop()
-        if self._linger is not None:
-            self._linger.cancel()
+        self._cancel_linger()
         failures = [
             (ack, unknown if batch.is_sent and batch is not rejected else error)
             for batch in self._unacknowledged

@@ -3,6 +3,7 @@
 - ``base``: the ``Transport`` interface, which ``grpc`` and ``http`` implement.
 - ``clock``: the event loop's time, for timeouts and deadlines.
 - ``deployment``: the pinning of a client to the first deployment that answers it.
+- ``flush_timer``: the timer that lets a client's lingering producers flush together.
 - ``retry_loop``: the loop that retries a unary request.
 - ``send_window``: the limit on partial batches in flight, which a client's producers share per shard.
 - ``session``: the transport and default timeout that a client shares with its handles.

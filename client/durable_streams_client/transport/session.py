@@ -4,9 +4,11 @@ import asyncio
 import os
 from collections import defaultdict
 from typing import Protocol
+from weakref import WeakValueDictionary
 
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.base import Transport
+from durable_streams_client.transport.flush_timer import FlushTimer
 from durable_streams_client.transport.send_window import SendWindow
 
 ONE_CLIENT_PER_LOOP = (
@@ -25,6 +27,7 @@ class Session:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
         self._send_windows: defaultdict[int, SendWindow] = defaultdict(SendWindow)
+        self._flush_timers: WeakValueDictionary[float, FlushTimer] = WeakValueDictionary()
 
     @property
     def transport(self) -> Transport:
@@ -51,6 +54,10 @@ class Session:
     def send_window(self, path: str) -> SendWindow:
         """Return the window that this client's producers share on the shard of ``path``."""
         return self._send_windows[self._transport.shard_of(path)]
+
+    def flush_timer(self, interval_s: float) -> FlushTimer:
+        """Return the timer that this client's producers share if they linger for ``interval_s`` seconds."""
+        return self._flush_timers.setdefault(interval_s, FlushTimer(interval_s))
 
     def timeout(self, timeout_s: float | None = None) -> float:
         """Return ``timeout_s``, or the default if it is None. Zero is a valid timeout."""

@@ -127,6 +127,61 @@ async def test_sends_batch_after_linger() -> None:
     assert [request.body for request, _ in fake.appends] == [b"ab"]
 
 
+async def test_lingering_producers_of_one_client_flush_together() -> None:
+    fake = FakeTransport()
+    client = make_client(fake)
+    first, second, slow = (
+        client.stream(path).producer(config=ProducerConfig(linger_s=linger_s))
+        for path, linger_s in (("first", 2), ("second", 2), ("slow", 10))
+    )
+    await first.append("a")
+    await slow.append("b")
+    await asyncio.sleep(1.5)
+    await second.append("c")
+    await asyncio.sleep(0.4)
+    assert fake.appends == []
+    await asyncio.sleep(0.2)
+    assert [request.path for request, _ in fake.appends] == ["first", "second"]
+
+
+async def test_end_linger_sends_only_its_own_records() -> None:
+    fake = FakeTransport()
+    client = make_client(fake)
+    urgent, other = (client.stream(path).producer(config=ProducerConfig(linger_s=2)) for path in ("urgent", "other"))
+    await other.append("a")
+    await urgent.append("b")
+    urgent.end_linger()
+    await settle()
+    assert [request.path for request, _ in fake.appends] == ["urgent"]
+    await asyncio.sleep(2.1)
+    assert [request.path for request, _ in fake.appends] == ["urgent", "other"]
+
+
+async def test_replaces_only_last_unsent_record() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(batch_bytes=10))
+    first, last = await append_all(producer, "a", "b")
+    assert not producer.replace_last(first, "x")
+    assert not producer.replace_last(last, "too large")
+    assert producer.replace_last(last, "bc")
+    await settle()
+    assert not producer.replace_last(last, "x")
+    assert [request.body for request, _ in fake.appends] == [b"abc"]
+
+
+async def test_replaced_record_counts_against_buffer() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(buffered_bytes=2 * BUFFERED_RECORD_OVERHEAD_BYTES + 10))
+    ack = await producer.append("a")
+    assert not producer.replace_last(ack, "x" * 200)
+    assert producer.replace_last(ack, "x" * 10)
+    appending = asyncio.ensure_future(producer.append("b"))
+    await settle()
+    assert not appending.done()
+    fake.respond(0, "1")
+    await appending
+
+
 async def test_append_waits_for_buffer_space() -> None:
     fake = FakeTransport()
     buffer_bytes = 2 * BUFFERED_RECORD_OVERHEAD_BYTES + 10

@@ -1,0 +1,71 @@
+"""Batching and merging of the deltas of a model response."""
+
+from dataclasses import dataclass
+
+from durable_streams_client.ai.chunks import Chunk, encode_chunk
+from durable_streams_client.streams.producer import Acknowledgement, Producer
+
+TEXT_FIELDS = {
+    # UI message chunks
+    "text-delta": "delta",
+    "reasoning-delta": "delta",
+    "tool-input-delta": "inputTextDelta",
+    # AG-UI events
+    "TEXT_MESSAGE_CONTENT": "delta",
+    "TEXT_MESSAGE_CHUNK": "delta",
+    "REASONING_MESSAGE_CONTENT": "delta",
+    "REASONING_MESSAGE_CHUNK": "delta",
+    "TOOL_CALL_ARGS": "delta",
+}
+"""The field that holds the text, for each type of chunk whose text readers concatenate."""
+MAX_MERGED_LENGTH = 1024
+"""The length in characters at which a delta stops growing, because each merge serializes all of its text again."""
+
+
+@dataclass(slots=True)
+class _Delta:
+    """A delta that has been passed to the producer."""
+
+    fields: Chunk
+    """The fields that another delta must have to be merged with this one."""
+    text: str
+    ack: Acknowledgement
+
+
+class ChunkWriter:
+    """A writer that lets the deltas of a response linger in its producer, and sends all other chunks at once.
+
+    The first delta of a sequence is also sent at once, because the user is waiting for it. A later delta is merged into
+    the previous one if that has not been sent, and if the two differ only in their text and their timestamp.
+    """
+
+    def __init__(self, producer: Producer) -> None:
+        self._producer = producer
+        self._previous: _Delta | None = None
+        """The previous chunk, if it was a delta."""
+
+    async def write(self, chunk: Chunk) -> None:
+        """Pass a chunk to the producer. Waits for buffer space, but not for the commit.
+
+        Raises:
+            TypeError, ValueError: The chunk has no JSON form.
+            DurableStreamError: The producer has stopped.
+        """
+        text_field = TEXT_FIELDS.get(str(chunk.get("type")))
+        if text_field is not None and isinstance(text := chunk.get(text_field), str) and text:
+            await self._write_delta(chunk, text_field, text)
+        else:
+            await self._producer.append(encode_chunk(chunk))
+            self._producer.end_linger()
+            self._previous = None
+
+    async def _write_delta(self, chunk: Chunk, text_field: str, text: str) -> None:
+        fields, previous = {**chunk, text_field: None, "timestamp": None}, self._previous
+        if previous is not None and previous.fields == fields and len(previous.text) < MAX_MERGED_LENGTH:
+            merged_text = previous.text + text
+            if self._producer.replace_last(previous.ack, encode_chunk({**chunk, text_field: merged_text})):
+                previous.text = merged_text
+                return
+        self._previous = _Delta(fields, text, await self._producer.append(encode_chunk(chunk)))
+        if previous is None or previous.fields["type"] != fields["type"]:
+            self._producer.end_linger()

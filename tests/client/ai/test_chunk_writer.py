@@ -1,0 +1,93 @@
+"""``ChunkWriter``: which chunks wait for the flush timer, and which deltas are merged."""
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+
+from durable_streams_client import ProducerConfig
+from durable_streams_client.ai.chunk_writer import MAX_MERGED_LENGTH, TEXT_FIELDS, ChunkWriter
+from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
+from tests.client.fake_transport import FakeTransport, make_client, settle
+
+pytestmark = pytest.mark.loop("virtual")
+
+INTERVAL_S = 10
+
+
+class Response:
+    """A chunk writer whose appends are committed as soon as they are sent."""
+
+    def __init__(self) -> None:
+        self._fake = FakeTransport()
+        stream = make_client(self._fake).stream("s", content_type=JSON_TYPE)
+        self._writer = ChunkWriter(stream.producer(config=ProducerConfig(linger_s=INTERVAL_S)))
+        self._committed = 0
+
+    async def write(self, *chunks: Chunk) -> list[Any]:
+        """Write chunks one at a time, and return those that were sent without waiting for the timer."""
+        sent = []
+        for chunk in chunks:
+            await self._writer.write(chunk)
+            sent += await self._commit()
+        return sent
+
+    async def tick(self) -> list[Any]:
+        """Return the chunks that the next tick of the timer sends."""
+        await asyncio.sleep(INTERVAL_S)
+        return await self._commit()
+
+    async def _commit(self) -> list[Any]:
+        await settle()
+        sent = []
+        for request, _ in self._fake.appends[self._committed :]:
+            sent += json.loads(request.body)
+            self._fake.respond(self._committed, str(self._committed))
+            self._committed += 1
+        await settle()
+        return sent
+
+
+def delta(text: str, **fields: Any) -> Chunk:
+    return {"type": "text-delta", "id": "a", "delta": text, **fields}
+
+
+@pytest.mark.parametrize(("chunk_type", "field"), TEXT_FIELDS.items())
+async def test_sends_first_delta_at_once_and_merges_later_ones(chunk_type: str, field: str) -> None:
+    response = Response()
+    chunks = [{"type": chunk_type, field: text} for text in "abc"]
+    assert await response.write(*chunks) == chunks[:1]
+    assert await response.tick() == [{"type": chunk_type, field: "bc"}]
+    assert await response.write(*chunks) == []
+    assert await response.tick() == [{"type": chunk_type, field: "abc"}]
+
+
+@pytest.mark.parametrize(
+    "chunk", [{"type": "tool-input-available"}, {"type": "reasoning-delta", "delta": "x"}, delta(""), {"type": []}]
+)
+async def test_other_chunk_is_sent_at_once_after_waiting_deltas(chunk: Chunk) -> None:
+    response = Response()
+    await response.write(delta("a"))
+    assert await response.write(delta("b"), delta("c"), chunk) == [delta("bc"), chunk]
+    assert await response.write(delta("d")) == [delta("d")]
+
+
+async def test_merges_only_deltas_with_equal_fields() -> None:
+    response = Response()
+    await response.write(delta("a"))
+    different = [delta("b"), delta("c", id="other"), delta("d"), delta("e", providerMetadata={"signature": "s"})]
+    await response.write(*different, delta("f", timestamp=1), delta("g", timestamp=2))
+    assert await response.tick() == [*different, delta("fg", timestamp=2)]
+
+
+async def test_merged_delta_stops_growing() -> None:
+    response = Response()
+    await response.write(delta("a"), delta("b" * (MAX_MERGED_LENGTH - 1)), delta("c"), delta("d"), delta("e"))
+    assert await response.tick() == [delta("b" * (MAX_MERGED_LENGTH - 1) + "c"), delta("de")]
+
+
+async def test_merges_halves_of_surrogate_pair() -> None:
+    response = Response()
+    await response.write(delta("a"), delta("\ud83d"), delta("\ude00"))
+    assert await response.tick() == [delta("\U0001f600")]
