@@ -239,9 +239,8 @@ class Exchange(msgspec.Struct, eq=False):
 
         An orderly close would mark an HTTP/1.0 body as complete. nginx speaks that version to its upstream by default.
         """
-        if not self.transport.is_closing():
-            linger = struct.pack("ii", is_enabled, 0)
-            self.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+        if not self.transport.is_closing() and (sock := self.transport.get_extra_info("socket")) is not None:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_enabled, 0))
 
     def _request_id(self) -> bytes:
         """Return the request's ``x-request-id`` if it is valid, otherwise a random ID."""
