@@ -112,8 +112,8 @@ def test_refuses_settings_that_contradict_the_data_or_the_deployment(tmp_path: P
     second = Server(tmp_path / "second", shards="2", shard="1", directory=directory)
     with running(first), running(second):
         assert_refused(Server(tmp_path / "late"), "serves that shard", **second.settings)
-        assert_refused(Server(tmp_path / "late"), "serves that shard", **first.settings, directory=directory)
-        assert_refused(Server(tmp_path / "late"), "has 2 shards, not 3", shards="3", shard="2", directory=directory)
+        assert_refused(Server(tmp_path / "other"), "serves that shard", **first.settings, directory=directory)
+        assert_refused(Server(tmp_path / "third"), "has 2 shards, not 3", shards="3", shard="2", directory=directory)
     assert_refused(second, "configured as a deployment with one shard")
     assert_refused(second, "configured as shard 0 of 2", shards="2", shard="0")
     with running(unsharded):
