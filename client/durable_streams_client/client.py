@@ -161,7 +161,7 @@ class Client:
             raise ValueError("forks_of must be the path of a stream, or None to list all streams")
         while True:
             page = await self.session.transport.list_streams(
-                prefix, after, LIST_PAGE_SIZE, self.session.timeout(timeout_s), forks_of or ""
+                prefix, after, LIST_PAGE_SIZE, self.session.timeout(timeout_s), forks_of=forks_of or ""
             )
             for stream in page.streams:
                 yield stream

@@ -26,7 +26,7 @@ Only a lower-case "true" closed a stream.
     test_closure.py::test_stream_closed_header_is_case_insensitive
     tests/cluster/http_api/test_headers.py::test_only_true_closes
 One response read whole files on the event loop. Request bodies were unbounded. Every read caused a write.
-    test_wire.py::test_response_size_is_bounded
+    test_wire.py::test_response_is_sent_in_bounded_parts
     tests/cluster/http_api/test_protocol_scripts.py::test_http[append]
     test_cost.py::test_read_does_not_write_to_store
 Several JSON arrays were sent before one control event.
@@ -106,7 +106,7 @@ Each stream needed its own fsync, and each append renamed a file.
     test_cost.py::test_writes_to_many_streams_share_fsyncs
     test_cost.py::test_write_size_does_not_grow_with_history
 One response contained all remaining data, so four readers exhausted the memory.
-    test_wire.py::test_response_size_is_bounded
+    test_wire.py::test_response_is_sent_in_bounded_parts
     tests/cluster/http_server/test_limits.py::test_slow_reader_causes_backpressure_and_is_disconnected
 The sub-offset of a fork counted commas instead of messages.
     test_forks.py::test_sub_offset_counts_messages_not_commas

@@ -76,7 +76,7 @@ RESTORE_ADVICE = "000012.sst is corrupt. Next step: restore a backup"
         (1, [RESTORE_ADVICE], 2, False, ""),
         (1, [WIPE_ADVICE], 2, False, ""),
         (1, [WIPE_ADVICE, WIPE_ADVICE], 3, True, ""),
-        (1, [RESTORE_ADVICE, RESTORE_ADVICE], 2, False, "does not advise wiping"),
+        (1, [RESTORE_ADVICE, RESTORE_ADVICE], 2, False, "does not advise a new directory"),
         (1, ["data is corrupt"], 1, False, "without recovery instructions"),
         (-11, [WIPE_ADVICE], 1, False, "exited with code -11"),
     ],
