@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.common.errors import StorageError
+from durable_streams_cluster.common.errors import StorageError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams.commands import WriteCommand
 
@@ -18,7 +18,7 @@ class DeferredWrites:
 
     def __init__(self, group: GroupHandle) -> None:
         self._group = group
-        self.last_by_path: dict[str, asyncio.Task[None]] = {}
+        self.last_by_path: dict[str, asyncio.Task[Unavailable | None]] = {}
         """For each path with deferred writes, the task of the most recent one."""
 
     def defer(
@@ -31,6 +31,7 @@ class DeferredWrites:
         """Call ``submit`` once ``prepare`` has returned and the earlier writes to the path have been passed on.
 
         ``prepare`` returns the command to submit. An exception from either function becomes the result of the write.
+        ``Unavailable`` also fails the writes that wait for this one, which would otherwise wait for a leader again.
 
         Raises:
             ClusterError: Admission control rejects the write.
@@ -38,21 +39,28 @@ class DeferredWrites:
         self._group.reserve(command, size)
         future, previous = WriteFuture(), self.last_by_path.get(command.path)
 
-        async def run() -> None:
+        async def run() -> Unavailable | None:
+            outage = None
             try:
                 try:
                     prepared = await prepare() if prepare is not None else command
                 finally:
-                    if previous is not None:
-                        await previous
+                    outage = await previous if previous is not None else None
                     self._group.release(size)  # Submitting reserves this memory again.
-                submit(prepared, size).add_done_callback(future.set_result)
+                if outage is None:
+                    submit(prepared, size).add_done_callback(future.set_result)
+                else:
+                    future.set_result(outage)
             except StorageError as error:
                 future.set_result(self._group.fail(error))
+            except Unavailable as error:
+                outage = error
+                future.set_result(error)
             except Exception as error:
                 future.set_result(error)
             if self.last_by_path[command.path] is asyncio.current_task():
                 del self.last_by_path[command.path]
+            return outage
 
         self.last_by_path[command.path] = asyncio.ensure_future(run())
         return future
