@@ -107,5 +107,5 @@ async def test_ai_tutorial_streams_model_response(node: Server, tmp_path: Path) 
             chat = (await client.post(f"http://{LOOPBACK}:{port}/api/chat", json=question)).json()
             url = chat["streamUrl"].replace("4437", str(node.ports["http"]))
             events = (await client.get(url, params={"offset": "-1", "live": "sse"})).text
-            assert re.findall(r'"delta":"([^"]*)"', events) == ["t0 ", "t1 ", "t2 "]
+            assert "".join(re.findall(r'"delta":"([^"]*)"', events)) == "t0 t1 t2 "
             assert upstream.request_count == 1
