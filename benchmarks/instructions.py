@@ -1,0 +1,211 @@
+"""Count the server's instructions per request with Callgrind, and compare them with the budgets.
+
+Unlike a time, an instruction count hardly depends on the machine or its load, so it shows a regression of a few
+percent. It covers all threads, but not the kernel. It does depend on the builds of Python and of the libraries, so
+compare only counts from one environment. The exit status is 1 if a count exceeds its budget by more than 5 %.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import re
+import signal
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from http.client import HTTPResponse
+from pathlib import Path
+
+from benchmarks.loadgen.pipelined import encode_request
+from benchmarks.systems.base import SystemUnderTest
+from tests.support.gateway_process import GatewayServer
+from tests.support.server_process import LOOPBACK, ROOT, Process, Server
+
+BUDGETS = Path(__file__).with_name("instruction_budgets.json")
+TOLERANCE = 0.05
+BODY = b"x" * 100
+BATCH_SIZE = 64
+TRIALS = 3
+TIMEOUT_S = 300
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """Rounds of requests. In a round, each connection sends one request for its own stream."""
+
+    connections: int
+    rounds: int
+    method: str = "POST"
+    has_live_readers: bool = False
+    uses_gateway: bool = False
+
+
+WORKLOADS = {
+    "lone-append": Workload(1, 200),
+    "batched-append": Workload(BATCH_SIZE, 10),
+    "delivered-append": Workload(BATCH_SIZE, 10, has_live_readers=True),
+    "read-1kb": Workload(1, 400, method="GET"),
+    "routed-append": Workload(BATCH_SIZE, 10, uses_gateway=True),
+}
+
+
+class CountedProcess:
+    """A server under Callgrind."""
+
+    def __init__(self, server: Server, checkout: Path) -> None:
+        self._output = server.folder / "callgrind.out"
+        self._dumps = 0
+        valgrind = ["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={self._output}"]
+        source = os.pathsep.join(str(checkout / part) for part in ("cluster", "client", "proto"))
+        environment = server.environment() | {"PYTHONPATH": source, "PYTHONHASHSEED": "0"}
+        self.process = Process([*valgrind, *server.command()], environment, server.folder, server.folder / "stderr.log")
+
+    def control(self, option: str) -> None:
+        subprocess.run(["callgrind_control", option, str(self.process.pid)], check=True, capture_output=True)
+
+    def take_count(self) -> int:
+        """Return the number of instructions since the previous call."""
+        self.control("--dump")
+        self._dumps += 1
+        profile = Path(f"{self._output}.{self._dumps}").read_text()
+        return int(re.findall(r"^totals: (\d+)", profile, re.MULTILINE)[0])
+
+
+@contextlib.contextmanager
+def running_counted(server: Server, checkout: Path) -> Iterator[CountedProcess]:
+    counted = CountedProcess(server, checkout)
+    try:
+        counted.process.wait_ready(TIMEOUT_S)
+        counted.control("--instr=on")
+        yield counted
+    finally:
+        counted.process.kill()
+
+
+def connect(stack: contextlib.ExitStack, port: int) -> socket.socket:
+    return stack.enter_context(socket.create_connection((LOOPBACK, port), TIMEOUT_S))
+
+
+def read_until(connection: socket.socket, marker: bytes) -> None:
+    received = b""
+    while marker not in received:
+        if not (data := connection.recv(65_536)):
+            raise ConnectionError(f"the server closed a live read after {received[-200:]!r}")
+        received += data
+
+
+def prepare(stack: contextlib.ExitStack, name: str, entry: Server, entry_pid: int) -> Callable[[], None]:
+    """Create the streams and connections of a workload, and return a function that runs all its rounds."""
+    workload, system = WORKLOADS[name], SystemUnderTest(name, entry)
+    encoded, readers = [], []
+    for index in range(workload.connections):
+        path = f"{name}/{index}"
+        system.create(path, "text/plain")
+        if workload.method == "GET":
+            system.append(path, b"x" * 1024)
+            request = f"GET /v1/stream/{path}?offset=-1 HTTP/1.1\r\nhost: a\r\n\r\n".encode()
+        else:
+            request = encode_request("POST", f"/v1/stream/{path}", "text/plain", BODY)
+        encoded.append(request)
+        if workload.has_live_readers:
+            readers.append(connect(stack, system.port))
+            readers[-1].sendall(f"GET /v1/stream/{path}?offset=-1&live=sse HTTP/1.1\r\nhost: a\r\n\r\n".encode())
+            read_until(readers[-1], b"upToDate")
+    requests = {connect(stack, system.port): request for request in encoded}  # Last, because idle ones time out.
+
+    def run() -> None:
+        for _ in range(workload.rounds):
+            # The server finds all requests waiting, so that the size of a batch does not depend on scheduling.
+            with paused(entry_pid) if workload.connections > 1 else contextlib.nullcontext():
+                for connection, request in requests.items():
+                    connection.sendall(request)
+            for connection in requests:
+                with HTTPResponse(connection) as response:
+                    response.begin()
+                    body = response.read()
+                if response.status not in (200, 204):
+                    raise ConnectionError(f"{name}: HTTP {response.status}: {body[:200]!r}")
+            for reader in readers:
+                read_until(reader, BODY)
+
+    return run
+
+
+@contextlib.contextmanager
+def paused(pid: int) -> Iterator[None]:
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        os.waitpid(pid, os.WUNTRACED)
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def count(processes: Sequence[CountedProcess], action: Callable[[], object]) -> tuple[int, float]:
+    """Return the instructions of all processes during ``action``, and the duration in seconds."""
+    for process in processes:
+        process.take_count()
+    started_s = time.monotonic()
+    action()
+    return sum(process.take_count() for process in processes), time.monotonic() - started_s
+
+
+def measure(name: str, entry: Server, processes: Sequence[CountedProcess]) -> int:
+    """Return the median instructions per request. The last process is the one that receives the requests."""
+    workload = WORKLOADS[name]
+    # Timers fire by the clock, which Callgrind does not slow down, so their share would depend on the machine.
+    idle_count, idle_s = count(processes, lambda: time.sleep(2))
+    with contextlib.ExitStack() as stack:
+        run = prepare(stack, name, entry, processes[-1].process.pid)
+        run()  # The interpreter specializes its bytecode, and caches fill.
+        trials = [count(processes, run) for _ in range(TRIALS)]
+    total = statistics.median(busy_count - idle_count * busy_s / idle_s for busy_count, busy_s in trials)
+    return round(total / (workload.connections * workload.rounds))
+
+
+def measure_all(names: Sequence[str], checkout: Path, directory: Path) -> Iterator[tuple[str, int]]:
+    node = Server(directory / "node")
+    with running_counted(node, checkout) as counted_node:
+        for name in names:
+            if WORKLOADS[name].uses_gateway:
+                gateway = GatewayServer(directory / name, [f"{LOOPBACK}:{node.ports['grpc']}"])
+                with running_counted(gateway, checkout) as counted_gateway:
+                    yield name, measure(name, gateway, [counted_node, counted_gateway])
+            else:
+                yield name, measure(name, node, [counted_node])
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="the workloads to run")
+    parser.add_argument("--checkout", type=Path, default=ROOT, help="measure the server of another checkout")
+    parser.add_argument("--record", action="store_true", help=f"store the counts as the budgets, in {BUDGETS.name}")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the profiles here, for callgrind_annotate")
+    options = parser.parse_args()
+    budgets, counts = json.loads(BUDGETS.read_text()), {}
+    print("| Workload | Instructions per request | Budget | Change |\n|---|--:|--:|--:|")
+    with tempfile.TemporaryDirectory(prefix="durable-streams-") as scratch:
+        directory = Path(options.keep or scratch).resolve()
+        for name, instructions in measure_all(options.only, options.checkout.resolve(), directory):
+            counts[name], budget = instructions, budgets["instructions"][name]
+            print(f"| {name} | {instructions:,} | {budget:,} | {instructions / budget - 1:+.1%} |", flush=True)
+    if options.record:
+        recorded = {"python": sys.version, "instructions": budgets["instructions"] | counts}
+        BUDGETS.write_text(json.dumps(recorded, indent=2) + "\n")
+        return 0
+    if budgets["python"] != sys.version:
+        print(f"The budgets were recorded with another build of Python: {budgets['python']}", file=sys.stderr)
+    exceeded = [name for name in counts if counts[name] > budgets["instructions"][name] * (1 + TOLERANCE)]
+    if exceeded:
+        print(f"Over budget: {', '.join(exceeded)}. If the cost is intended, run again with --record.", file=sys.stderr)
+    return 1 if exceeded else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
