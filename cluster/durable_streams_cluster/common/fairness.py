@@ -20,8 +20,9 @@ APIs set it, links carry it to other processes, and a task inherits it from the 
 class FairCapacity:
     """A limit on a shared resource, of which each principal may use ``MAX_SHARE`` of what the others leave free.
 
-    The principal None has no share, and may use the whole capacity. One request may exceed the share if its principal
-    holds nothing else, and the capacity if nobody holds anything else. Otherwise a large request could never succeed.
+    The principal None has no share, and may use the whole capacity. A request may exceed the share if it is the only
+    request of its principal. It may exceed the capacity if the resource is idle. Without these two exceptions, a large
+    request could never succeed.
 
     Attributes:
         used: The amount that all principals hold together.

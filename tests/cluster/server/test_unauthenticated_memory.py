@@ -56,7 +56,7 @@ def heap_bytes() -> int:
 @pytest.fixture(autouse=True)
 def _without_gc_and_throttling(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     if not hasattr(ctypes.CDLL(None), "mallinfo2"):
-        pytest.skip("needs glibc 2.33")
+        pytest.skip("measuring the heap requires mallinfo2 (glibc 2.33 or later)")
     for listener in (relay, connection):
         monkeypatch.setattr(listener, "BYTES_PER_PERMIT", 256 * KIB)
     gc.disable()
