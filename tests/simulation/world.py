@@ -39,6 +39,7 @@ from tests.simulation.yjs_workload import YjsWorkload
 from tests.support.history.records import Recorder
 
 SETUP_ATTEMPTS = 3
+SETUP_TIMEOUT_S = 15.0
 MIN_FAULTS = 5
 PHASE_TIMEOUT_S = 60.0
 SLOW_PHASE_TIMEOUT_S = 180.0
@@ -225,8 +226,11 @@ class World:
                     return
             self.violations.append(f"failed to create {path} before the first fault")
 
+        # With slow replication, a short timeout makes the retries arrive faster than the leader can commit them.
         client = self.clients[0]
+        timeout_s, client.timeout_s = client.timeout_s, SETUP_TIMEOUT_S
         await asyncio.gather(*map(create, (*PLAIN_PATHS, *RECREATED_PATHS, *TTL_PATHS, *CLOSABLE_PATHS)))
+        client.timeout_s = timeout_s
 
     async def _check_writable(self) -> None:
         """Check that every node accepts a write within ``WRITABLE_TIMEOUT_S``.
