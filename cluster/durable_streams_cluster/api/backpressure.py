@@ -3,12 +3,22 @@
 Under pressure, pages shrink so that they fit into the socket buffer, and well-behaved readers simply read more often. A
 page that cannot shrink (one large append) is rejected. The listeners disconnect readers that make no progress.
 
+One principal can fill the budget. A principal with few unsent bytes may therefore exceed it, by up to the size of the
+largest append for all such principals together.
+
 Backpressure on writes is in ``driver.admission``.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import Limits
+
+RESERVE_SHARE_DIVISOR = 8
+"""A principal may exceed the budget while its unsent bytes are at most 1/N of the budget."""
 
 
 class ResponseBudget:
@@ -17,7 +27,24 @@ class ResponseBudget:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self.unsent_bytes = 0
-        """Bytes buffered for clients. Each listener adds what it buffers and subtracts what is sent or dropped."""
+        """The bytes that are buffered for all clients."""
+        self._unsent_by_principal: dict[str, int] = {}
+
+    def charge(self, principal: str | None, change: int) -> None:
+        """Count bytes that were buffered for a principal, or, if ``change`` is negative, sent or dropped."""
+        self.unsent_bytes += change
+        if principal is not None and (own := self._unsent_by_principal.pop(principal, 0) + change):
+            self._unsent_by_principal[principal] = own
+
+    @contextmanager
+    def hold(self, size: int) -> Iterator[None]:
+        """Charge ``size`` bytes to the current principal during the block."""
+        principal = current_principal.get()
+        self.charge(principal, size)
+        try:
+            yield
+        finally:
+            self.charge(principal, -size)
 
     @property
     def is_under_pressure(self) -> bool:
@@ -37,11 +64,17 @@ class ResponseBudget:
         return min(filter(None, (requested, self.page_bytes())), default=None)
 
     def can_send(self, size: int) -> bool:
-        """Return whether ``size`` bytes may be sent now. Always true for a small size, or without pressure."""
+        """Return whether the current principal may be sent ``size`` bytes now. A small size is always allowed."""
         limits, unsent = self._limits, self.unsent_bytes
         if unsent < limits.max_unsent_bytes // 2:
             return True
-        return size <= limits.backpressure_read_bytes or unsent + size <= limits.max_unsent_bytes
+        if size <= limits.backpressure_read_bytes or unsent + size <= limits.max_unsent_bytes:
+            return True
+        if (principal := current_principal.get()) is None:
+            return False
+        own = self._unsent_by_principal.get(principal, 0)
+        is_within_share = own + size <= limits.max_unsent_bytes // RESERVE_SHARE_DIVISOR
+        return is_within_share and unsent + size <= limits.max_unsent_bytes + limits.max_append_bytes
 
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""

@@ -20,7 +20,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
-from durable_streams_cluster.common.fairness import FairCapacity
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
@@ -131,15 +131,14 @@ class FollowRegistry:
                 timer = loop.call_later(min(PRESSURE_POLL_S, remaining_s), poll, remaining_s - PRESSURE_POLL_S)
 
         timer = loop.call_later(min(PRESSURE_POLL_S, timeout_s), poll, timeout_s - PRESSURE_POLL_S)
-        self.budget.unsent_bytes += size
         try:
-            async with asyncio.timeout(None) as scope:
-                await send
+            with self.budget.hold(size):
+                async with asyncio.timeout(None) as scope:
+                    await send
         except TimeoutError:
             return False
         finally:
             timer.cancel()
-            self.budget.unsent_bytes -= size
         return True
 
 
@@ -198,6 +197,7 @@ class FollowCall:
     ) -> None:
         self._registry = registry
         self._budget = registry.budget
+        self._principal_name = current_principal.get()
         self._metrics = registry.metrics
         self._streams = streams
         self._caller = caller
@@ -258,7 +258,7 @@ class FollowCall:
                 self.end()
                 for task in (receiver, *self._workers):
                     task.cancel()
-                self._budget.unsent_bytes -= sum(message.size for message in self._messages)
+                self._budget.charge(self._principal_name, -sum(message.size for message in self._messages))
                 self._messages.clear()
                 del self._registry.calls[self]
         if failure is not None:
@@ -457,7 +457,7 @@ class FollowCall:
         message.size += cost
         message.queue_bytes[queue] = message.queue_bytes.get(queue, 0) + cost
         queue.unsent_bytes += cost
-        self._budget.unsent_bytes += cost
+        self._budget.charge(self._principal_name, cost)
         return message.batch
 
     async def _send_loop(self, send: Callable[[pb.FollowResponseBatch], Awaitable[None]]) -> None:
@@ -471,7 +471,7 @@ class FollowCall:
             await self._state_changed.wait()
 
     async def _send(self, message: _Message, send: Callable[[pb.FollowResponseBatch], Awaitable[None]]) -> None:
-        self._budget.unsent_bytes -= message.size  # From here on, ``send_with_timeout`` charges it.
+        self._budget.charge(self._principal_name, -message.size)  # From here on, ``send_with_timeout`` charges it.
         if not await self._registry.send_with_timeout(message.size, send(message.batch)):
             raise ShuttingDown("the client is reading too slowly; resume from the last offset")
         for queue, size in message.queue_bytes.items():

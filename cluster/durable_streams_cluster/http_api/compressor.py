@@ -77,11 +77,8 @@ class ResponseCompressor:
 
     async def _run(self, body: bytes, selection: Selection, source: BodySource | None, variant: str) -> _Result:
         self._budget.check(len(body))
-        self._budget.unsent_bytes += len(body)
-        try:
+        with self._budget.hold(len(body)):
             compressed = await self._queue.run_in_thread(len(body), partial(codings.compress, body, selection))
-        finally:
-            self._budget.unsent_bytes -= len(body)
         if source is not None:
             _cache(source, variant + selection.coding, compressed or _INCOMPRESSIBLE)
         return (body, False) if compressed is None else (compressed, True)

@@ -186,15 +186,13 @@ class _Exchange:
             await self._send(message)
             return
         size = len(message.get("body", b""))
-        self._budget.unsent_bytes += size
         try:
-            for part in _split_body(message) if size > MAX_SEND_BYTES else (message,):
-                async with asyncio.timeout(self._timeout_s):
-                    await self._send(part)
+            with self._budget.hold(size):
+                for part in _split_body(message) if size > MAX_SEND_BYTES else (message,):
+                    async with asyncio.timeout(self._timeout_s):
+                        await self._send(part)
         except TimeoutError:
             raise _WriteTimeoutError from None
-        finally:
-            self._budget.unsent_bytes -= size
 
 
 def _split_body(message: Message) -> Iterator[Message]:

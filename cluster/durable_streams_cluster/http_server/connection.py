@@ -114,7 +114,7 @@ class SharedState(ResponseState):
         """Rejected connections in a lingering close. They are no longer in ``connections``."""
         self.max_lingering = max_lingering(limits.max_connections)
         self.rejected: Counter[str] = Counter()
-        self.unsent_by_connection: dict[asyncio.Protocol, int] = {}
+        self.unsent_by_connection: dict[Connection, int] = {}
         """Unsent bytes of each connection that has any."""
         self.unsent_bytes = 0
         self.all_closed = asyncio.Event()
@@ -124,11 +124,11 @@ class SharedState(ResponseState):
         """Whether this listener's connections hold at least half of the response budget."""
         return self.unsent_bytes >= self.limits.max_unsent_bytes // 2
 
-    def set_unsent_bytes(self, connection: asyncio.Protocol, unsent: int) -> None:
+    def set_unsent_bytes(self, connection: "Connection", unsent: int) -> None:
         """Record the unsent bytes of a connection, here and in the response budget."""
         change = unsent - self.unsent_by_connection.pop(connection, 0)
         self.unsent_bytes += change
-        self._budget.unsent_bytes += change
+        self._budget.charge(connection.principal, change)
         if unsent:
             self.unsent_by_connection[connection] = unsent
 

@@ -32,7 +32,7 @@ class ReplyThrottle:
     def set_backlog(self, backlog_bytes: int) -> None:
         """Charge the link's backlog to the response budget, and wake the responses that wait for capacity."""
         if backlog_bytes or self._backlog_bytes or not self._backlog_shrank.is_set():
-            self.budget.unsent_bytes += backlog_bytes - self._backlog_bytes
+            self.budget.charge(None, backlog_bytes - self._backlog_bytes)  # Principals take turns on a link.
             self._backlog_bytes = backlog_bytes
             self._backlog_shrank.set()
 

@@ -1,5 +1,6 @@
 """Read backpressure: unsent bytes are counted, pages shrink, and pages that cannot shrink are rejected."""
 
+from contextvars import copy_context
 from dataclasses import replace
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.streams.offsets import START
 from tests.cluster.http_server.harness import serving, wait_until
@@ -42,6 +44,33 @@ def test_unsent_bytes_determine_page_size_and_admission(
     if not large:
         with pytest.raises(Overloaded):
             budget.admit(make_page(1000 * KIB))
+
+
+def can_send_to(budget: ResponseBudget, principal: str, size: int) -> bool:
+    context = copy_context()
+    context.run(current_principal.set, principal)
+    return context.run(budget.can_send, size)
+
+
+def test_principal_that_fills_the_budget_leaves_a_reserve_for_others() -> None:
+    budget = ResponseBudget(replace(LIMITS, max_append_bytes=100 * KIB))
+    budget.charge("heavy", 149 * KIB)
+    assert not can_send_to(budget, "heavy", 12 * KIB)
+    assert can_send_to(budget, "light", 12 * KIB)
+    assert not can_send_to(budget, "light", 13 * KIB)
+
+    budget.charge("light", 12 * KIB)
+    assert not can_send_to(budget, "light", 12 * KIB)
+    budget.charge("light", -12 * KIB)
+    assert can_send_to(budget, "light", 12 * KIB)
+
+
+def test_reserves_of_all_principals_are_bounded() -> None:
+    budget = ResponseBudget(replace(LIMITS, max_append_bytes=100 * KIB))
+    for principal in map(str, range(100)):
+        if can_send_to(budget, principal, 12 * KIB):
+            budget.charge(principal, 12 * KIB)
+    assert budget.unsent_bytes == 192 * KIB
 
 
 async def test_page_respects_max_bytes_without_splitting_appends() -> None:
