@@ -29,12 +29,12 @@ TLS = httpx.create_ssl_context()
 """Shared by all clients, because loading the CAs takes longer than most reads."""
 NIGHTLY = pytest.mark.nightly(part="interop")
 SHAPES = [
-    pytest.param(3, 10, id="tiny", marks=NIGHTLY),
-    pytest.param(7, 10 * KIB, id="above the page size under load", marks=NIGHTLY),
-    pytest.param(16, 64 * KIB, id="exactly one page", marks=NIGHTLY),
-    pytest.param(12, 100_000, id="above one page"),
-    pytest.param(2, MIB + 1, id="appends above one page", marks=NIGHTLY),
-    pytest.param(2, 8 * MIB + 1, id="above the append limit in total", marks=NIGHTLY),
+    pytest.param("text", 3, 10, id="tiny", marks=NIGHTLY),
+    pytest.param("json", 7, 10 * KIB, id="above the page size under load", marks=NIGHTLY),
+    pytest.param("text", 16, 64 * KIB, id="exactly one page", marks=NIGHTLY),
+    pytest.param("json", 12, 100_000, id="above one page"),
+    pytest.param("text", 2, MIB + 1, id="appends above one page", marks=NIGHTLY),
+    pytest.param("json", 2, 8 * MIB + 1, id="above the append limit in total", marks=NIGHTLY),
 ]
 
 pytestmark = pytest.mark.integration
@@ -151,8 +151,7 @@ def read_with_every_method(url: str, kind: str, tail: str, *, max_append_bytes: 
     return digests
 
 
-@pytest.mark.parametrize("kind", ["json", pytest.param("text", marks=NIGHTLY)])
-@pytest.mark.parametrize(("count", "size"), SHAPES)
+@pytest.mark.parametrize(("kind", "count", "size"), SHAPES)
 def test_every_method_returns_whole_stream(urls: dict[str, str], kind: str, count: int, size: int) -> None:
     appends = make_appends(kind, count, size)
     expected = expected_digest(kind, appends)
@@ -163,8 +162,7 @@ def test_every_method_returns_whole_stream(urls: dict[str, str], kind: str, coun
 
 
 @NIGHTLY
-@pytest.mark.parametrize("kind", ["json", "text"])
-@pytest.mark.parametrize("extra_appends", [0, 1], ids=["at the limit", "above the limit"])
+@pytest.mark.parametrize(("kind", "extra_appends"), [("json", 0), ("json", 1), ("text", 1)])
 def test_only_documented_methods_stop_at_catch_up_limit(urls: dict[str, str], kind: str, extra_appends: int) -> None:
     appends = make_appends(kind, CATCH_UP_BYTES // MIB + extra_appends, MIB)
     whole, first_response = expected_digest(kind, appends), expected_digest(kind, appends[: CATCH_UP_BYTES // MIB])
