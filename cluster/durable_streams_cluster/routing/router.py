@@ -1,5 +1,6 @@
 """The stream service of a whole deployment, which passes each request to the shard that owns its path."""
 
+import asyncio
 from collections.abc import Sequence
 
 from durable_streams_cluster.api.future import WriteFuture
@@ -13,19 +14,26 @@ from durable_streams_cluster.api.interface import (
     StreamService,
     Watch,
 )
+from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.limits import MAX_LISTING_BYTES
 from durable_streams_cluster.common.path_cache import PathCache
+from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.routing.listing import merge_listings
+from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_proto.slots import SlotMap
+
+MAX_MERGES = 8
+"""Number of listings that are merged at a time. Each holds the rows of some shards while it waits for the others."""
 
 
 class Router:
     """The ``StreamService`` over all shards.
 
     A path always goes to the same service, so the router preserves the order of a caller's writes to a stream. It
-    queues nothing, so a shard that is down does not hold up the others.
+    queues only the listings that need every shard, so a shard that is down does not hold up the others.
 
     Attributes:
         slots: The assignment of slots to shards.
@@ -33,6 +41,7 @@ class Router:
     """
 
     def __init__(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
+        self._merge_permits = WorkQueue(MAX_MERGES)
         self.assign(slots, shards)
 
     def assign(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
@@ -72,7 +81,14 @@ class Router:
         has_routing_key = "/-/" in f"/{prefix}"
         if has_routing_key or len(self.shards) == 1:
             return await self._routes[prefix].list_streams(prefix, after, limit, forks_of)
-        return await merge_listings(self.shards, prefix, after, limit, forks_of)
+        try:
+            async with asyncio.timeout(QUEUE_TIMEOUT_S) as queue_timeout, self._merge_permits.permit(MAX_LISTING_BYTES):
+                queue_timeout.reschedule(None)
+                return await merge_listings(self.shards, prefix, after, limit, forks_of)
+        except TimeoutError:
+            raise Unavailable(
+                "earlier listings are still waiting for a slow or unavailable shard; retry later"
+            ) from None
 
     async def read(
         self,

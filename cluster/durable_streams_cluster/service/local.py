@@ -97,6 +97,9 @@ INHERITED_BUDGET_DIVISOR = 8
 LIST_SLICE = 100
 """Number of streams that a listing examines before it yields to the event loop."""
 
+MAX_LISTINGS = 4
+"""Number of listings that are built at a time. Each holds up to ``MAX_LISTING_BYTES``."""
+
 MAX_FILTERED_STREAMS = 10_000
 """Number of streams that a listing's filter may reject before the page ends, so that a request's work is bounded."""
 
@@ -175,6 +178,7 @@ class LocalStreamService:
         shards.serve_stream(WATCH_USAGE, UsageReporter(group).watch)
         self._pages = PageCache(limits.memory_budget // PAGE_CACHE_BUDGET_DIVISOR)
         self._page_builds = SingleFlight[PageKey, Page | None]()
+        self._listing_permits = WorkQueue(MAX_LISTINGS)
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
         self.page_budget = PageBudget(limits.memory_budget // PAGE_BUDGET_DIVISOR, limits.write_timeout_s)
         # A write passes four stages in order: binding, prefix policies, owner quotas and fork resolution. Each stage
@@ -294,7 +298,9 @@ class LocalStreamService:
     async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         try:
-            return await self._list(prefix, after, limit, forks_of)
+            await self._read_barrier()
+            async with self._listing_permits.permit(MAX_LISTING_BYTES):
+                return await self._list(prefix, after, limit, forks_of)
         except StorageError as error:
             raise self._group.fail(error) from error
 
@@ -305,7 +311,6 @@ class LocalStreamService:
             await self._group.read_barrier()
 
     async def _list(self, prefix: str, after: str, limit: int, forks_of: str) -> Listing:
-        await self._read_barrier()
         infos: list[ListedStream] = []
         page_bytes = filtered_count = 0
         while True:

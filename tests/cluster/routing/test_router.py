@@ -1,6 +1,8 @@
 """Routing by path, and listings that span shards."""
 
+import asyncio
 import json
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -9,6 +11,8 @@ from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamIn
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES
 from durable_streams_cluster.http_api.pages import listing
+from durable_streams_cluster.routing import router as routing
+from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.service.stream_info import estimate_row_bytes
 from tests.support.sharded import running_shards
 from tests.support.virtual_time_node import append, create
@@ -84,6 +88,19 @@ async def test_listing_omits_nothing_if_pages_end_at_the_byte_limit() -> None:
         pages = await list_pages(router, "", 1000)
         assert len(pages) == 2
         assert pages[0] + pages[1] == sorted(paths)
+
+
+async def test_few_listings_hold_rows_while_a_shard_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_shards(2) as deployment:
+        node, count = deployment.shards[0], 5 * routing.MAX_MERGES
+        list_locally = Mock(wraps=node.local.list_streams)
+        monkeypatch.setattr(node.local, "list_streams", list_locally)
+        deployment.cut(1)
+        listings = [asyncio.ensure_future(node.router.list_streams("", "", 10)) for _ in range(count)]
+        await asyncio.sleep(1)
+        assert list_locally.call_count == routing.MAX_MERGES
+        await asyncio.sleep(3 * QUEUE_TIMEOUT_S)
+        assert [type(task.exception()) for task in listings] == [Unavailable] * count
 
 
 async def test_listing_under_a_routing_key_needs_only_its_shard() -> None:

@@ -1,9 +1,14 @@
 """A request loads about as many bytes from the store as it returns, however large the stream's appends are."""
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 
 from durable_streams_cluster.api.interface import BytePosition, OffsetSentinel, Page, ReadStart, Since, Tail
 from durable_streams_cluster.common.limits import MIB, RECORD_CHUNK_BYTES
+from durable_streams_cluster.service import local
+from durable_streams_cluster.service.stream_info import describe_listed_stream
 from durable_streams_cluster.streams.commands import Fork
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
@@ -67,3 +72,16 @@ async def test_finds_end_of_huge_append_without_loading_it() -> None:
     assert isinstance(page, Page)
     assert (page.next.position, page.up_to_date) == (len(HUGE), False)
     assert kv.value_bytes < 4096
+
+
+async def test_few_listings_hold_rows_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    streams, paths = (await start_node()).streams, "abc"
+    for path in paths:
+        await streams.submit(create(path))
+    describe = Mock(wraps=describe_listed_stream)
+    monkeypatch.setattr(local, "describe_listed_stream", describe)
+    monkeypatch.setattr(local, "LIST_SLICE", 1)
+    listings = [asyncio.ensure_future(streams.list_streams("", "", 10)) for _ in range(10 * local.MAX_LISTINGS)]
+    await listings[0]
+    assert describe.call_count <= 2 * local.MAX_LISTINGS * len(paths)
+    assert {len(listing.streams) for listing in await asyncio.gather(*listings)} == {len(paths)}
