@@ -51,6 +51,11 @@ class Caller:
         assert self._principal is not None
         return self._principal
 
+    @property
+    def lacks_credentials(self) -> bool:
+        """Whether authentication is enabled and the caller is anonymous. Available after :meth:`admit`."""
+        return self._authenticator is not None and self.principal.is_anonymous
+
     async def authenticate(self) -> Principal:
         """Return the caller's principal, authenticating again if the cached one is no longer valid.
 

@@ -26,7 +26,7 @@ from durable_streams_cluster.grpc_api.fields import decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
 from durable_streams_cluster.grpc_api.relay import GrpcRelay, RelayedConnection
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
-from durable_streams_proto.v1.streams_pb2 import WriteResponseBatch
+from durable_streams_proto.v1.streams_pb2 import FollowRequestBatch, WriteRequestBatch, WriteResponseBatch
 
 SLOW_REQUEST_THRESHOLD_S = 0.1
 """A request that takes longer than this to arrive is slow. Few slow requests may be arriving at once."""
@@ -37,6 +37,8 @@ UNAUTHENTICATED_UNSENT_BYTES = 4 * MIB
 SMALL_RESPONSE_BYTES = 4 * KIB
 MAX_PUBLIC_REQUEST_BYTES = 4 * KIB
 """Maximum size of a health or reflection request, which holds one name."""
+PARSED_REQUEST_BYTES = 256
+"""Estimated memory of one request in a parsed batch, in addition to its size on the wire, which can be 2 bytes."""
 STALLED_SEND_S = 0.5
 """gRPC keeps an abandoned response until its connection closes. If a caller without credentials has not read one
 for this long when its call ends, the connection is closed."""
@@ -277,12 +279,18 @@ class _UnauthenticatedCallContext(_CallContext):
     ) -> None:
         super().__init__(context, method, connection)
         self.write = write
+        self._relayed = connection
         self._held_bytes = 0
 
     async def read(self) -> Any:
         """Release the previous request, and return the next one."""
         self.release_request()
-        return await super().read()
+        request = await super().read()
+        if isinstance(request, WriteRequestBatch | FollowRequestBatch):
+            parsed_bytes = len(request.requests) * PARSED_REQUEST_BYTES
+            self._held_bytes += parsed_bytes
+            self._relayed.add_unfinished_bytes(parsed_bytes)
+        return request
 
     def release_request(self) -> None:
         """Stop counting the last request against the budget."""

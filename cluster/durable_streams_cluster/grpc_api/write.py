@@ -30,6 +30,8 @@ It must be shorter than ``server.SHUTDOWN_GRACE_S``, so that the last responses 
 """
 MAX_UNANSWERED = 4096
 """Maximum number of unanswered requests per call. Above it, reading pauses until some are answered."""
+MAX_UNANSWERED_WITHOUT_CREDENTIALS = 32
+"""Replaces ``MAX_UNANSWERED`` for an anonymous call. Hundreds may be open, and an unread error takes about 1 KiB."""
 MAX_DEFERRED_BYTES = 8 * MIB
 """Maximum size of a call's requests that wait for a lookup or behind one. Above it, reading pauses."""
 MAX_BATCH_RESPONSES = 1000
@@ -88,6 +90,9 @@ class WriteCall:
         self._tasks = asyncio.TaskGroup()
         self._order = WriteOrder(self._tasks)
         self._deferred_bytes = 0
+        self._max_unanswered = MAX_UNANSWERED_WITHOUT_CREDENTIALS if caller.lacks_credentials else MAX_UNANSWERED
+        # A deferred request keeps its batch in memory, which counts as unauthenticated input only until the next read.
+        self._max_deferred_bytes = 0 if caller.lacks_credentials else MAX_DEFERRED_BYTES
         self._is_submitting = False
         """Whether a batch of requests is being submitted."""
         self._is_input_closed = False
@@ -179,7 +184,8 @@ class WriteCall:
             if count % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
             while not self._is_stopped and (
-                self._in_flight + len(self._responses) > MAX_UNANSWERED or self._deferred_bytes > MAX_DEFERRED_BYTES
+                self._in_flight + len(self._responses) > self._max_unanswered
+                or self._deferred_bytes > self._max_deferred_bytes
             ):
                 self._has_capacity.clear()
                 await self._has_capacity.wait()
@@ -190,14 +196,19 @@ class WriteCall:
         """Submit a request outside the read loop, and return the future of its outcome."""
         future, size, traceparent = WriteFuture(), request.ByteSize(), request.traceparent
 
-        async def submit() -> None:
+        async def submit(outage: Unavailable | None) -> Unavailable | None:
             try:
-                decoded = await command() if callable(command) else command
-                self._handler.submit(decoded, traceparent).add_done_callback(future.set_result)
+                if outage is None:
+                    decoded = await command() if callable(command) else command
+                    self._handler.submit(decoded, traceparent).add_done_callback(future.set_result)
+                else:  # Otherwise each write to the path would wait for the shard in turn.
+                    future.set_result(outage)
             except (BadRequest, ClusterError, RpcFailure) as error:
+                outage = error if isinstance(error, Unavailable) else None
                 future.set_result(error)
             self._deferred_bytes -= size
             self._has_capacity.set()
+            return outage
 
         self._deferred_bytes += size
         self._order.defer(operation.path, _source(operation), submit)

@@ -4,7 +4,11 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-_Task = asyncio.Task[None]
+from durable_streams_cluster.common.errors import Unavailable
+
+_Task = asyncio.Task[Unavailable | None]
+_Submit = Callable[[Unavailable | None], Coroutine[Any, Any, Unavailable | None]]
+"""Takes the outage that has failed the previous write to the path, and returns the one that has failed this write."""
 
 
 class WriteOrder:
@@ -26,22 +30,24 @@ class WriteOrder:
         """Return whether a write to ``path``, which forks ``source`` if that is set, depends on a deferred write."""
         return path in self.last_by_path or path in self._forks_by_source or source in self.last_by_path
 
-    def defer(self, path: str, source: str | None, submit: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def defer(self, path: str, source: str | None, submit: _Submit) -> None:
         """Run ``submit`` in a task after the deferred writes that this write depends on."""
+        previous = self.last_by_path.get(path)
         predecessors = {self.last_by_path[other] for other in (path, source) if other in self.last_by_path}
         # Later writes to the path wait for this one, so they need not wait for these forks as well.
         predecessors |= self._forks_by_source.pop(path, set())
 
-        async def run() -> None:
+        async def run() -> Unavailable | None:
             if predecessors:
                 await asyncio.wait(predecessors)
-            await submit()
+            outage = await submit(previous.result() if previous is not None else None)
             if self.last_by_path[path] is task:
                 del self.last_by_path[path]
             if source in self._forks_by_source:
                 self._forks_by_source[source].discard(task)
                 if not self._forks_by_source[source]:
                     del self._forks_by_source[source]
+            return outage
 
         task = self.last_by_path[path] = self._tasks.create_task(run())
         if source is not None:

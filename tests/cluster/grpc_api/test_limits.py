@@ -134,6 +134,15 @@ async def test_requests_that_anonymous_calls_hold_count_against_the_budget() -> 
         await authenticated_head(node.stub)
 
 
+async def test_anonymous_batch_counts_with_its_parsed_size() -> None:
+    batch = pb.WriteRequestBatch(requests=[{"append": {}}] * 5000).SerializeToString()
+    async with secured() as node, raw_grpc_connection(node.target) as client:
+        for _ in range(3):
+            await client.send_large_message(client.open_call(WRITE), batch)
+        await client.wait_closed()
+        await authenticated_head(node.stub)
+
+
 async def test_served_anonymous_requests_leave_the_budget() -> None:
     batch = pb.WriteRequestBatch(requests=[{"append": {"path": "a", "body": bytes(800 * KIB)}}])
     async with secured() as node:

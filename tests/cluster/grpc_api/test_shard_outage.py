@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api import write
+from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend
 from durable_streams_cluster.streams.commands import Fork
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -96,6 +97,26 @@ async def test_lookups_on_down_shard_do_not_delay_other_writes() -> None:
         assert call.results == {4: "append"}
         await asyncio.sleep(AFTER_TIMEOUT_S - BEFORE_TIMEOUT_S)
         assert call.results == {1: "UNAVAILABLE", 2: "UNAVAILABLE", 3: "UNAVAILABLE", 4: "append"}
+
+
+async def test_writes_behind_a_failed_lookup_do_not_wait_again() -> None:
+    async with open_call("write") as call:
+        call.deployment.cut(1)
+        await call.write(*(fork_request(number, call.fork, call.remote) for number in (1, 2, 3)))
+        await asyncio.sleep(AFTER_TIMEOUT_S - BEFORE_TIMEOUT_S)
+        assert call.results == dict.fromkeys((1, 2, 3), "UNAVAILABLE")
+
+
+async def test_call_without_credentials_keeps_its_batch_while_a_write_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The batch counts against the budget only until the call reads the next one."""
+    monkeypatch.setattr(Caller, "lacks_credentials", True)
+    async with open_call("write") as call:
+        call.deployment.cut(1)
+        await call.write(fork_request(1, call.fork, call.remote))
+        await call.write(append_request(2, b"b", call.healthy))
+        assert call.batches.qsize() == 1
+        await asyncio.sleep(AFTER_TIMEOUT_S)
+        assert call.results == {1: "UNAVAILABLE", 2: "append"}
 
 
 async def test_writes_keep_their_order_behind_a_waiting_fork() -> None:

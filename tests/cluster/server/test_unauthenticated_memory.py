@@ -18,6 +18,7 @@ from google.protobuf import descriptor_pool
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.grpc_api import relay
 from durable_streams_cluster.http_server import connection
+from durable_streams_proto.v1.streams_pb2 import WriteRequestBatch
 from tests.cluster.server.access_harness import auth_file, running_deployment
 from tests.cluster.server.test_access_table import served_rpcs
 from tests.support.raw_grpc import raw_grpc_connection
@@ -78,15 +79,15 @@ async def bounded_heap(name: str) -> AsyncIterator[contextlib.AsyncExitStack]:
         pytest.fail(f"{name} holds {heap_bytes() - before} bytes")
 
 
-@pytest.mark.parametrize("policy", POLICIES)
-async def test_no_rpc_keeps_a_request(policy: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("server", "policy"), [*(("node", policy) for policy in POLICIES), ("gateway", "anonymous")])
+async def test_no_rpc_keeps_a_request(server: str, policy: str, tmp_path: Path) -> None:
     async with running_deployment(tmp_path) as deployment:
-        names = {f"durable_streams.v1.{name}" for name in await served_rpcs(deployment, "node")} - {HOLDS_REQUEST}
+        names = {f"durable_streams.v1.{name}" for name in await served_rpcs(deployment, server)} - {HOLDS_REQUEST}
         deployment.set_policy(POLICIES[policy])
         for name in (*PUBLIC_RPCS, *sorted(names)):
             method = descriptor_pool.Default().FindMethodByName(name)
             async with bounded_heap(name) as connections:
-                client = await connections.enter_async_context(raw_grpc_connection(deployment.grpc_targets["node"]))
+                client = await connections.enter_async_context(raw_grpc_connection(deployment.grpc_targets[server]))
                 for _ in range(REQUESTS):
                     call = client.open_call(f"/{method.containing_service.full_name}/{method.name}")
                     await client.send_large_message(call, PADDING)
@@ -94,6 +95,23 @@ async def test_no_rpc_keeps_a_request(policy: str, tmp_path: Path) -> None:
                 barrier = client.open_call("/grpc.health.v1.Health/Check")
                 client.send_message(barrier, b"")
                 assert await client.status(barrier) == 0, name
+
+
+@pytest.mark.parametrize("server", ["node", "gateway"])
+async def test_write_calls_keep_few_unread_responses(server: str, tmp_path: Path) -> None:
+    batch = WriteRequestBatch(requests=[{"delete": {"path": "a"}}] * 1000).SerializeToString()
+    async with running_deployment(tmp_path) as deployment, bounded_heap("Write") as connections:
+        client = await connections.enter_async_context(raw_grpc_connection(deployment.grpc_targets[server]))
+        for _ in range(REQUESTS):
+            call = client.open_call("/durable_streams.v1.Streams/Write")
+            for _ in range(5):
+                await client.send_large_message(call, batch)
+        # The first connection has no flow-control window left for a response.
+        other = await connections.enter_async_context(raw_grpc_connection(deployment.grpc_targets[server]))
+        for _ in range(30):  # The calls take a few requests in each iteration of the event loop.
+            barrier = other.open_call("/grpc.health.v1.Health/Check")
+            other.send_message(barrier, b"")
+            assert await other.status(barrier) == 0
 
 
 async def test_no_route_keeps_a_request(tmp_path: Path) -> None:
