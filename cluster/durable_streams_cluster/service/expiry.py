@@ -180,7 +180,7 @@ class ExpiryManager:
             await self._expire_or_renew(path, renew=renew)
         result = self.lookup_local(path)
         if not isinstance(result, tuple) and self._view.intent(path) is not None:
-            await wait_for_intent(self._view, path)
+            await wait_for_intent(self._view, path, asyncio.get_running_loop().time())
             if self._view.find(path) is not None:
                 return await self.lookup(path, renew=renew)
         return result

@@ -39,15 +39,15 @@ POLL_S = 0.02
 PIN_RETRY_DELAY_S = 0.1
 
 
-async def wait_for_intent(view: StreamView, path: str) -> None:
+async def wait_for_intent(view: StreamView, path: str, since_s: float) -> None:
     """Wait until the intent that is now at ``path``, if any, has been completed or aborted.
 
     Raises:
-        Unavailable: The intent remains after ``MAX_INTENT_WAIT_S``.
+        Unavailable: The intent remains ``MAX_INTENT_WAIT_S`` after the event loop time ``since_s``.
         StorageError: The store cannot be read.
     """
     intent, loop = view.intent(path), asyncio.get_running_loop()
-    deadline_s = loop.time() + MAX_INTENT_WAIT_S
+    deadline_s = since_s + MAX_INTENT_WAIT_S
     while intent is not None and view.intent(path) == intent:
         if loop.time() >= deadline_s:
             raise refusal_to_error(ForkPending(path, intent.pin.path))

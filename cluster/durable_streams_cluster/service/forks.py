@@ -188,7 +188,7 @@ class ForkResolver:
             future.set_result(outcome)
             return
         try:
-            await wait_for_intent(self._group.view, command.path)
+            await wait_for_intent(self._group.view, command.path, queued_at_s)
         finally:
             self._group.release(size)  # propose() reserves this memory again.
         self._check_timeout(queued_at_s)
@@ -202,7 +202,7 @@ class ForkResolver:
         while True:
             try:
                 for path in (command.path, command.fork.source):
-                    await wait_for_intent(view, path)
+                    await wait_for_intent(view, path, queued_at_s)
                 self._check_timeout(queued_at_s)
                 needs_search = has_local_source and command.fork.offset is not None
                 resolved = await self._resolve(command, queued_at_s, pending) if needs_search else command

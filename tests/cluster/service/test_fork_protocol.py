@@ -12,6 +12,7 @@ from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, OverQuota, Unavailable, WrongShard
 from durable_streams_cluster.service import forks as forking
 from durable_streams_cluster.service.backup_holds import HOLD, MAX_HOLD_MS, RELEASE
+from durable_streams_cluster.service.fork_intents import MAX_INTENT_WAIT_S
 from durable_streams_cluster.service.fork_protocol import AUDIT, PIN, AuditRequest, ForkStep
 from durable_streams_cluster.streams.commands import (
     CompleteFork,
@@ -364,3 +365,12 @@ async def test_forks_that_wait_for_one_shard_do_not_block_others(
         for result in blocked:
             with pytest.raises(Unavailable):
                 await result
+
+
+async def test_writes_behind_a_stuck_intent_wait_for_one_timeout() -> None:
+    async with running_family(background=False) as family:
+        await family.deployment.shards[1].group.propose(family.fork, 0)
+        commands = [append(family.path), family.fork, append(family.path)]
+        writes = [asyncio.ensure_future(family.streams(1).submit(command)) for command in commands]
+        await asyncio.sleep(1.5 * MAX_INTENT_WAIT_S)
+        assert all(write.done() and isinstance(write.exception(), Unavailable) for write in writes)
