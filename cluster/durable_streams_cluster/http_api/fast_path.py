@@ -10,7 +10,7 @@ The ASGI path calls :meth:`FastPath.complete_append` and ``CatchUpReads`` too, s
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteResult, unwrap_result
@@ -39,6 +39,8 @@ from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 
 INLINE_DECODE_BYTES = 256 * 1024
 """Bodies up to this size are decoded on the event loop, larger ones in a thread."""
+
+T = TypeVar("T")
 
 
 class FastRequest(Protocol):
@@ -229,10 +231,15 @@ class FastPath:
         self, request: FastRequest, path: str, read: ReadRequest, result: Page | ReadRejected | None, started_ns: int
     ) -> None:
         try:
-            response = await self._catch_up.response(path, read, result)
+            response = await self._cancel_on_revocation(
+                read.principal, path, self._catch_up.response(path, read, result)
+            )
             del result  # A stalled client must hold no page.
             if response.send_body is None:
                 self._respond(request, "GET", response)
+        except AccessRevoked as error:
+            self._fail_read(request, error.denial)
+            return
         except Exception as error:
             self._fail_read(request, error)
             return
@@ -243,11 +250,13 @@ class FastPath:
             await request.run_asgi(lambda _scope, _receive, send: self._stream(response, path, read.principal, send))
 
     async def _stream(self, response: Response, path: str, principal: Principal, send: Send) -> None:
-        sending = send_streamed(response, send)
         try:
-            await self._auth.cancel_on_revocation(principal, lambda new: new.check("read", path), sending)
+            await self._cancel_on_revocation(principal, path, send_streamed(response, send))
         except AccessRevoked:
             raise ResponseAborted from None
+
+    def _cancel_on_revocation(self, principal: Principal, path: str, reading: Awaitable[T]) -> Awaitable[T]:
+        return self._auth.cancel_on_revocation(principal, lambda new: new.check("read", path), reading)
 
     def _record_read_latency(self, started_ns: int) -> None:
         self._read_seconds.observe((self._metrics.monotonic_ns() - started_ns) / 1e9)

@@ -6,17 +6,21 @@ import json
 import zlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from itertools import count
 from random import Random
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from durable_streams_cluster.auth import revocation
+from durable_streams_cluster.auth.authenticator import Credentials
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api.extensions import ResponseAborted
+from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.cluster.auth.factories import STATIC_TOKEN
@@ -210,6 +214,51 @@ async def test_aborts_if_access_is_revoked() -> None:
         await asyncio.sleep(GRACE_PERIOD_S + 0.1)
         with pytest.raises(ResponseAborted):
             await response.finish()
+
+
+@pytest.mark.loop("uvloop", timeout_s=10)
+@pytest.mark.parametrize("role", ["node", "gateway"])
+@pytest.mark.parametrize("completed_reads", [0, 3], ids=["before the head", "during the body"])
+@pytest.mark.parametrize("cause", ["disconnect", "revocation"])
+async def test_fast_path_cancels_the_read_on_the_node(
+    role: str, completed_reads: int, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, cancelled, reads = asyncio.Event(), asyncio.Event(), count()
+    read = LocalStreamService.read
+
+    async def read_or_hang(*args: Any, **options: Any) -> Any:
+        if next(reads) < completed_reads:
+            return await read(*args, **options)
+        started.set()
+        try:
+            return await asyncio.Future()
+        finally:
+            cancelled.set()
+
+    async with serving_stream(role) as server:
+        await server.streams.submit(create("billing/1", fork=Fork("s", None, 0)))
+        monkeypatch.setattr(revocation, "GRACE_PERIOD_S", 0)
+        monkeypatch.setattr(LocalStreamService, "read_nowait", lambda *_: None)
+        monkeypatch.setattr(LocalStreamService, "read", read_or_hang)
+        clock = SimulatedClock()
+        authenticator = make_authenticator(clock)
+        await authenticator.authenticate(Credentials(STATIC_TOKEN))  # The fast path needs a cached principal.
+        app = http_app(server.streams, LIMITS, clock, Metrics(), authenticator=authenticator)
+        async with serving(app, LIMITS) as listener:
+            client = await listener.connect()
+            head = f"GET /v1/stream/billing/1 HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {STATIC_TOKEN}\r\n\r\n"
+            client.send(head.encode())
+            await started.wait()
+            assert not listener.server.state.tasks, "the request must take the fast path"
+            if cause == "disconnect":
+                client.writer.close()
+            else:
+                authenticator.set_policy(parse(""))
+                if completed_reads:
+                    assert not (await client.reader.read()).endswith(b"0\r\n\r\n")
+                else:
+                    assert await client.status() == 401
+            await cancelled.wait()
 
 
 @pytest.mark.parametrize("is_compacted_again", [False, True])
