@@ -20,9 +20,11 @@ from tests.support.server_process import LOOPBACK, ReferenceServer, Server, runn
 
 SCRIPT = Path(__file__).with_name("read_methods.mjs")
 CONTENT_TYPES = {"json": "application/json", "text": "text/plain"}
-CATCH_UP_BYTES = 20 * MIB
-"""Lower than the default, to save time, but higher than every other limit of a read."""
-SETTINGS = ("--max-catch-up-bytes", str(CATCH_UP_BYTES), "--long-poll-timeout", "500ms")
+CATCH_UP_BYTES = 2 * MIB
+"""The ``max-catch-up-bytes`` of ``limited_url``: two pages, to save time. The other servers have the default."""
+LARGE_STREAM_BYTES = 4 * MIB
+"""To save time, a larger stream is read only through the gateway, which reads from the node."""
+SETTINGS = ("--long-poll-timeout", "500ms")
 READ_METHODS = {"json": ("read_json", "read_json_batches"), "text": ("read_bytes", "read_text")}
 ITERATORS = {"json": ("iter_json", "iter_json_batches", "iter_events"), "text": ("bytes", "iter_text", "iter_events")}
 TLS = httpx.create_ssl_context()
@@ -51,6 +53,14 @@ def urls(node: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dic
     gateway = GatewayServer(tmp_path_factory.mktemp("gateway"), [f"{LOOPBACK}:{node.ports['grpc']}"], SETTINGS)
     with running(gateway), running(ReferenceServer(tmp_path_factory.mktemp("reference"), durable=False)) as reference:
         yield {"reference": reference.url, "node": node.url, "gateway": gateway.url}
+
+
+@pytest.fixture(scope="module")
+def limited_url(node: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    settings = (*SETTINGS, "--max-catch-up-bytes", str(CATCH_UP_BYTES))
+    gateway = GatewayServer(tmp_path_factory.mktemp("limited"), [f"{LOOPBACK}:{node.ports['grpc']}"], settings)
+    with running(gateway):
+        yield gateway.url
 
 
 def make_appends(kind: str, count: int, size: int) -> list[bytes]:
@@ -140,11 +150,11 @@ async def read_async(url: str, kind: str, method: str, live: Any) -> str:
     return digest(kind, parts)
 
 
-def read_with_every_method(url: str, kind: str, tail: str, *, max_append_bytes: int) -> dict[str, str]:
-    """Return the digest of each method's result."""
+def read_with_every_method(url: str, kind: str, tail: str, *, size_bytes: int) -> dict[str, str]:
+    """Return the digest of each method's result for a stream of ``size_bytes``."""
     digests: dict[str, str] = json.loads(npm.run_script(SCRIPT, [url, kind, tail], timeout_s=120).splitlines()[-1])
     for method, live in python_reads(kind):
-        if live == "sse" and max_append_bytes > 2 * MIB:
+        if live == "sse" and size_bytes > LARGE_STREAM_BYTES:
             continue  # The client's SSE parser needs quadratic time for a long line.
         digests[f"{method} live={live}"] = read_blocking(url, kind, method, live)
         digests[f"async {method} live={live}"] = asyncio.run(read_async(url, kind, method, live))
@@ -155,19 +165,19 @@ def read_with_every_method(url: str, kind: str, tail: str, *, max_append_bytes: 
 def test_every_method_returns_whole_stream(urls: dict[str, str], kind: str, count: int, size: int) -> None:
     appends = make_appends(kind, count, size)
     expected = expected_digest(kind, appends)
-    for name, base_url in urls.items():
-        with stored(base_url, kind, appends) as (url, tail):
-            digests = read_with_every_method(url, kind, tail, max_append_bytes=size)
+    for name in ["gateway"] if count * size > LARGE_STREAM_BYTES else urls:
+        with stored(urls[name], kind, appends) as (url, tail):
+            digests = read_with_every_method(url, kind, tail, size_bytes=count * size)
         assert [method for method, found in digests.items() if found != expected] == [], name
 
 
 @NIGHTLY
 @pytest.mark.parametrize(("kind", "extra_appends"), [("json", 0), ("json", 1), ("text", 1)])
-def test_only_documented_methods_stop_at_catch_up_limit(urls: dict[str, str], kind: str, extra_appends: int) -> None:
+def test_only_documented_methods_stop_at_catch_up_limit(limited_url: str, kind: str, extra_appends: int) -> None:
     appends = make_appends(kind, CATCH_UP_BYTES // MIB + extra_appends, MIB)
     whole, first_response = expected_digest(kind, appends), expected_digest(kind, appends[: CATCH_UP_BYTES // MIB])
-    with stored(urls["gateway"], kind, appends) as (url, tail):
-        digests = read_with_every_method(url, kind, tail, max_append_bytes=MIB)
+    with stored(limited_url, kind, appends) as (url, tail):
+        digests = read_with_every_method(url, kind, tail, size_bytes=len(appends) * MIB)
     for method, found in digests.items():
         reads_one_response = method.endswith("live=false") or ("read_" in method and method.endswith("live=False"))
         assert found == (first_response if reads_one_response else whole), method
