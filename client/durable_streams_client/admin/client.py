@@ -283,7 +283,7 @@ class Admin:
         """Change the membership or transfer leadership, and wait until the change is complete.
 
         While the cluster has no leader, the request is retried until the timeout. It is never retried after an
-        ambiguous failure.
+        ambiguous failure. A removal applies only to the member that has the name now, however late it arrives.
 
         Args:
             request: The change: ``join``, ``add``, ``promote``, ``remove``, ``update`` or ``transfer``. With
@@ -298,6 +298,8 @@ class Admin:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout_s
+        if request.remove and not request.remove_instance_id:
+            request = await self._bind_removal(request)
         while True:
             failures, no_leader_message = [], None
             for target in self._targets:
@@ -368,6 +370,18 @@ class Admin:
         except TimeoutError:
             hint = "Next step: check which members are reachable with durable-streams admin status"
             raise AdminError(f"no leader within {self._timeout_s:g} s. {hint}") from None
+
+    async def _bind_removal(self, request: MemberChangeRequest) -> MemberChangeRequest:
+        """Return a copy of a removal request with the current instance ID of its member."""
+        status = await self.wait_for_leader(request.shard if request.HasField("shard") else None)
+        if status.shards:
+            return request  # The server rejects it, because it names no shard.
+        for row in status.members:
+            if row.member.node == request.remove:
+                bound = MemberChangeRequest(remove_instance_id=row.member.instance_id)
+                bound.MergeFrom(request)
+                return bound
+        raise AdminError("no member has this name. Next step: list the members with durable-streams admin status")
 
     async def _send_change(
         self, target: str, request: MemberChangeRequest, timeout_s: float

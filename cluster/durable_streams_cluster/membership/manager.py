@@ -40,6 +40,7 @@ NEXT_STEPS: Mapping[ConfChangeRejection, str] = {
     ),
     ConfChangeRejection.TOO_MANY_MEMBERS: "remove a member first",
     ConfChangeRejection.UNKNOWN_MEMBER: "list the members with durable-streams admin status",
+    ConfChangeRejection.REPLACED: "repeat the command only if you also want to remove the new member",
     ConfChangeRejection.LAST_VOTER: "add a voter first; to shut down the cluster, stop its node",
     ConfChangeRejection.NOT_CAUGHT_UP: (
         "check its lag with durable-streams admin status, and retry when the lag is small"
@@ -334,7 +335,8 @@ class MembershipManager:
                 "A node from another cluster needs a new --data-dir to join"
             )
             return MemberChangeResponse(result=MemberChangeResponse.REJECTED, message=text)
-        if self._driver.status().is_leader and request == Remove(self._stored_identity.node):
+        node, instance_id = self._stored_identity.node, self._stored_identity.instance_id
+        if self._driver.status().is_leader and request in (Remove(node), Remove(node, instance_id)):
             # Peers disconnect a removed node, so a leader that removes itself would never learn of the commit.
             await self._driver.transfer_leadership()
         status = self._driver.status()

@@ -103,6 +103,8 @@ class Remove(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """A change that removes a voter or learner."""
 
     node: NodeId
+    instance_id: int = 0
+    """The member's instance ID, so that a late request cannot remove a successor of the same name. 0 matches any."""
 
 
 class UpdateAddress(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -128,6 +130,7 @@ class ConfChangeRejection(Enum):
     DUPLICATE_INSTANCE = "this data directory is a copy of another member's; join with a new one"
     TOO_MANY_MEMBERS = f"the cluster has reached its limit of {MAX_MEMBERS} members"
     UNKNOWN_MEMBER = "no member has this name"
+    REPLACED = "the member has rejoined with a new data directory since the request was made"
     LAST_VOTER = "the last voter cannot be removed"
     NOT_CAUGHT_UP = "the member has not caught up with the leader"
     QUORUM_AT_RISK = "too few voters are active to keep a quorum after this change"
@@ -156,10 +159,12 @@ def apply_change(current: Membership, change: ConfChange) -> Membership | ConfCh
             if existing is None or existing.is_voter:
                 return ConfChangeRejection.UNKNOWN_MEMBER if existing is None else ConfChangeRejection.NO_CHANGE
             return current._with_member(msgspec.structs.replace(existing, is_voter=True, auto_promote=False))
-        case Remove(node):
+        case Remove(node, instance_id):
             existing = current.member(node)
             if existing is None or current.voters == (node,):
                 return ConfChangeRejection.UNKNOWN_MEMBER if existing is None else ConfChangeRejection.LAST_VOTER
+            if instance_id not in (0, existing.instance_id):
+                return ConfChangeRejection.REPLACED
             removed = (*current.removed, existing.instance_id) if existing.instance_id else current.removed
             remaining = tuple(other for other in current.members if other.node != node)
             return Membership(remaining, removed[-MAX_REMOVED_IDS:])

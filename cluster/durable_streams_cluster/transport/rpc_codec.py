@@ -68,8 +68,8 @@ def request_to_wire(change: MembershipRequest, cluster: str, *, forwarded: bool 
             request.add.CopyFrom(_member_to_wire(member))
         case Promote(node):
             request.promote = node
-        case Remove(node):
-            request.remove = node
+        case Remove(node, instance_id):
+            request.remove, request.remove_instance_id = node, instance_id
         case UpdateAddress(node, address):
             request.update.CopyFrom(pb.MemberUpdate(node=node, address=address))
         case TransferLeadership():
@@ -87,7 +87,7 @@ def request_from_wire(request: pb.MemberChangeRequest) -> MembershipRequest:
         case "promote":
             return Promote(_validate_node(request.promote))
         case "remove":
-            return Remove(_validate_node(request.remove))
+            return Remove(_validate_node(request.remove), request.remove_instance_id)
         case "update":
             return UpdateAddress(_validate_node(request.update.node), _validate_address(request.update.address))
         case "transfer":

@@ -153,6 +153,7 @@ class MemberChangeRequest(_message.Message):
     UPDATE_FIELD_NUMBER: _builtins.int
     TRANSFER_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
+    REMOVE_INSTANCE_ID_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The expected cluster ID. Empty matches any cluster, as a joining node does not know the ID yet."""
     forwarded: _builtins.bool
@@ -165,6 +166,10 @@ class MemberChangeRequest(_message.Message):
     """Transfers leadership to the named voter. Empty selects the most up-to-date one."""
     shard: _builtins.int
     """The shard to change. The Admin service requires it if the deployment has several shards. Peers do not send it."""
+    remove_instance_id: _builtins.int
+    """The instance ID of the member that `remove` names. It keeps a late request from removing a member that has since
+    joined under that name. 0 matches any member.
+    """
     @_builtins.property
     def join(self) -> Global___Member:
         """Adds a node as a learner. Unlike `add`, it replaces an unresponsive member of the same name."""
@@ -189,10 +194,11 @@ class MemberChangeRequest(_message.Message):
         update: Global___MemberUpdate | None = ...,
         transfer: _builtins.str = ...,
         shard: _builtins.int | None = ...,
+        remove_instance_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "add", b"add", "change", b"change", "join", b"join", "promote", b"promote", "remove", b"remove", "shard", b"shard", "transfer", b"transfer", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "add", b"add", "change", b"change", "cluster", b"cluster", "forwarded", b"forwarded", "join", b"join", "promote", b"promote", "remove", b"remove", "shard", b"shard", "transfer", b"transfer", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "add", b"add", "change", b"change", "cluster", b"cluster", "forwarded", b"forwarded", "join", b"join", "promote", b"promote", "remove", b"remove", "remove_instance_id", b"remove_instance_id", "shard", b"shard", "transfer", b"transfer", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015

@@ -147,7 +147,7 @@ def test_reads_target_from_environment(capsys: pytest.CaptureFixture[str]) -> No
         (["promote", "n2"], MemberChangeRequest(promote="n2"), [N1, N2], "n2 is a voter\n"),
         (
             ["remove", "n3"],
-            MemberChangeRequest(remove="n3"),
+            MemberChangeRequest(remove="n3", remove_instance_id=N3.instance_id),
             [N1, N2],
             "n3 was removed from the cluster. You can stop its process and delete its data directory\n",
         ),
@@ -160,7 +160,7 @@ def test_membership_change(
     expected: str,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    node = FakeAdminNode(MemberChangeResponse(result=DONE, cluster="c-1", members=members))
+    node = FakeAdminNode(MemberChangeResponse(result=DONE, cluster="c-1", members=members), status_response=status())
     with serve_nodes(node) as target:
         assert run(*argv, "--target", target) == 0
         assert capsys.readouterr().out == expected
@@ -175,6 +175,14 @@ def test_membership_change(
     assert node.change_requests == [change, change]
 
 
+def test_does_not_send_removal_of_unknown_member(capsys: pytest.CaptureFixture[str]) -> None:
+    node = FakeAdminNode(MemberChangeResponse(result=DONE), status_response=status())
+    with serve_nodes(node) as target:
+        assert run("remove", "n4", "--target", target) == 1
+    assert "no member has this name" in capsys.readouterr().err
+    assert not node.change_requests
+
+
 def test_retries_change_while_there_is_no_leader(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -185,9 +193,9 @@ def test_retries_change_while_there_is_no_leader(
         leaderless, MemberChangeResponse(result=NO_LEADER), MemberChangeResponse(result=DONE, members=[N1])
     )
     with serve_nodes(first, second) as targets:
-        assert run("remove", "n2", "--target", targets) == 0
+        assert run("promote", "n2", "--target", targets) == 0
         assert (len(first.change_requests), len(second.change_requests)) == (3, 3)
-        assert run("remove", "n2", "--target", first.target, "--timeout", "200ms") == 1
+        assert run("promote", "n2", "--target", first.target, "--timeout", "200ms") == 1
     output = capsys.readouterr().err
     assert "timed out after 0.2 s; nothing was changed: no known leader. Next step: check with" in output
 
@@ -225,7 +233,7 @@ def test_strips_control_characters_from_errors(capsys: pytest.CaptureFixture[str
     with serve_nodes(
         FakeAdminNode(MemberChangeResponse(result=MemberChangeResponse.REJECTED, message="\x1b[2Jno\n"))
     ) as target:
-        assert run("remove", "n2", "--target", target) == 1
+        assert run("promote", "n2", "--target", target) == 1
     assert capsys.readouterr().err == "durable-streams: error:  [2Jno \n"
 
 

@@ -87,7 +87,7 @@ def test_adds_promotes_and_removes_learner() -> None:
     promoted = apply_change(joined, Promote(N4))
     assert isinstance(promoted, Membership)
     assert promoted.member(N4) == Member(N4, 4, "host:4")
-    remaining = apply_change(promoted, Remove(N4))
+    remaining = apply_change(promoted, Remove(N4, 4))
     assert remaining == Membership(three_voters().members, removed=(4,))
 
 
@@ -99,6 +99,7 @@ def test_adds_promotes_and_removes_learner() -> None:
         (AddLearner(Member(N4, 1)), ConfChangeRejection.DUPLICATE_INSTANCE),
         (Promote(N4), ConfChangeRejection.UNKNOWN_MEMBER),
         (Promote(N1), ConfChangeRejection.NO_CHANGE),
+        (Remove(N3, 30), ConfChangeRejection.REPLACED),
         (Remove(N4), ConfChangeRejection.UNKNOWN_MEMBER),
         (UpdateAddress(N1, "host:1"), ConfChangeRejection.NO_CHANGE),
         (UpdateAddress(N4, "host:1"), ConfChangeRejection.UNKNOWN_MEMBER),

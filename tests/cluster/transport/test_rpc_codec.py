@@ -39,7 +39,7 @@ REQUESTS: st.SearchStrategy[MembershipRequest] = st.one_of(
     MEMBERS.map(Join),
     MEMBERS.map(AddLearner),
     NODES.map(Promote),
-    NODES.map(Remove),
+    st.builds(Remove, NODES, st.integers(0, 2**63 - 1)),
     st.builds(UpdateAddress, NODES, ADDRESSES),
     NODES.map(TransferLeadership) | st.just(TransferLeadership("")),
 )
