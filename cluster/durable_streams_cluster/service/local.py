@@ -94,10 +94,10 @@ PAGE_CACHE_BUDGET_DIVISOR = 24
 INHERITED_BUDGET_DIVISOR = 8
 """The records that unfinished pages have fetched from other shards may use 1/N of the memory budget."""
 
-LIST_SLICE = 100
+LIST_SLICE = 32
 """Number of streams that a listing examines before it yields to the event loop."""
 
-MAX_LISTINGS = 4
+MAX_LISTINGS = 2
 """Number of listings that are built at a time. Each holds up to ``MAX_LISTING_BYTES``."""
 
 MAX_FILTERED_STREAMS = 10_000
@@ -314,6 +314,7 @@ class LocalStreamService:
         infos: list[ListedStream] = []
         page_bytes = filtered_count = 0
         while True:
+            await asyncio.sleep(0)  # Also before the first slice, or a burst of short listings would never yield.
             paths = self._view.paths(prefix, after, LIST_SLICE if forks_of else min(limit - len(infos), LIST_SLICE))
             for path in paths:
                 is_hidden = path.startswith(RESERVED_PREFIX) and not prefix.startswith(RESERVED_PREFIX)
@@ -342,7 +343,6 @@ class LocalStreamService:
             if not paths:
                 return Listing(infos, None)
             after = paths[-1]
-            await asyncio.sleep(0)
 
     async def read(
         self,

@@ -85,3 +85,12 @@ async def test_few_listings_hold_rows_at_a_time(monkeypatch: pytest.MonkeyPatch)
     await listings[0]
     assert describe.call_count <= 2 * local.MAX_LISTINGS * len(paths)
     assert {len(listing.streams) for listing in await asyncio.gather(*listings)} == {len(paths)}
+
+
+async def test_burst_of_short_listings_lets_other_tasks_run() -> None:
+    streams = (await start_node()).streams
+    await streams.submit(create("a"))
+    listings = [asyncio.ensure_future(streams.list_streams("", "", 1)) for _ in range(100)]
+    await listings[0]
+    assert sum(listing.done() for listing in listings) <= 2 * local.MAX_LISTINGS
+    await asyncio.gather(*listings)
