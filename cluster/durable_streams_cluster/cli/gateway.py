@@ -1,5 +1,6 @@
 """``durable-streams gateway``: serve HTTP and gRPC in front of remote nodes, with one or more worker processes."""
 
+import argparse
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -10,6 +11,7 @@ from durable_streams_cluster.cli.process import console_fields, reports_config_e
 from durable_streams_cluster.cli.settings import EPILOG, add_settings, load_config
 from durable_streams_cluster.cli.workers import WorkerPool, join_field
 from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.config.schema import Address
 
 _DESCRIPTION = """\
@@ -35,15 +37,18 @@ def configure(parser: CommandParser) -> None:
     """Define ``gateway``."""
     parser.define(_run, _DESCRIPTION, _EXAMPLES + EPILOG)
     add_settings(parser, GatewayConfig)
+    parser.add_argument("--deployment", default="", help=argparse.SUPPRESS)  # Set by the supervising process.
 
 
 @reports_config_errors
 def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
     config, worker = load_config(GatewayConfig, parser, argv, environ)
-    return _supervise(config, argv) if worker is None and config.workers > 1 else _serve(config, worker)
+    if worker is None and config.workers > 1:
+        return _supervise(config, argv)
+    return _serve(config, worker, parser.parse_args(argv).deployment)
 
 
-def _serve(config: GatewayConfig, worker: int | None) -> int:
+def _serve(config: GatewayConfig, worker: int | None, pinned_deployment: str) -> int:
     silence_grpc_core()
     # Not at the top, because `--help` and configuration errors work in the base install.
     from durable_streams_cluster.server.gateway import run_gateway
@@ -52,12 +57,13 @@ def _serve(config: GatewayConfig, worker: int | None) -> int:
         config = replace(config, ops=Address(config.ops.host, config.ops.port + worker))
 
     async def main(config: GatewayConfig, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
-        await run_gateway(
-            config,
-            stopping,
-            lambda addresses: on_ready(_ready_line(config, addresses.http, addresses.grpc, f"ops={addresses.ops}")),
-            reuse_port=worker is not None,
-        )
+        def announce(addresses: Addresses, deployment: str) -> None:
+            fields = [f"ops={addresses.ops}"]
+            if worker is not None:
+                fields.append(f"deployment={deployment}")
+            on_ready(_ready_line(config, addresses.http, addresses.grpc, *fields))
+
+        await run_gateway(config, stopping, announce, reuse_port=worker is not None, deployment=pinned_deployment)
 
     relays_grpc = config.grpc is not None and config.auth_file is not None
     return serve(config, main, has_store=False, relays_grpc=relays_grpc, service_name="durable-streams-gateway")
@@ -66,7 +72,13 @@ def _serve(config: GatewayConfig, worker: int | None) -> int:
 def _supervise(config: GatewayConfig, argv: Sequence[str]) -> int:
     async def main(config: GatewayConfig, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
         program = child_command("gateway", *argv)
-        workers = WorkerPool(config.client_listeners, config.workers, program, config.limits.drain_timeout_s)
+        workers = WorkerPool(
+            config.client_listeners,
+            config.workers,
+            program,
+            config.limits.drain_timeout_s,
+            inherited_field="deployment",
+        )
 
         def announce(lines: Sequence[str]) -> None:
             fields = f"ops={join_field(lines, 'ops')}", f"pids={','.join(map(str, workers.pids()))}"

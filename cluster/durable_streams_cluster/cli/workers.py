@@ -33,6 +33,7 @@ class WorkerPool:
         *,
         role: str = "worker",
         log_field: str = "worker",
+        inherited_field: str | None = None,
     ) -> None:
         """Reserve the ports for the workers.
 
@@ -44,6 +45,8 @@ class WorkerPool:
             drain_timeout_s: Each worker's drain timeout, in seconds.
             role: What a worker's number identifies, for errors.
             log_field: The name of the log field that has a worker's number.
+            inherited_field: A field of the ready line on which all workers must agree. Worker 0 then starts first.
+                Every later process, including a restarted worker 0, gets its value in a flag with the same name.
 
         Raises:
             ConfigError: An address is in use or cannot be bound.
@@ -56,12 +59,12 @@ class WorkerPool:
                 self.addresses[name] = Address(address.host, reservation.getsockname()[1])
             self._port_reservations = reservations.pop_all()
         flags = [word for name, address in self.addresses.items() for word in (f"--{name}", str(address))]
-        commands = {number: [*program, *flags, "--worker", str(number)] for number in range(count)}
-        self._supervisor = ProcessSupervisor(commands, on_kill=self._log_kill)
+        self._commands = {number: [*program, *flags, "--worker", str(number)] for number in range(count)}
+        self._supervisor = ProcessSupervisor(self._commands, on_kill=self._log_kill)
         self._restarters: list[asyncio.Task[None]] = []
         self._role = role
         self._log_field = log_field
-        self._count = count
+        self._inherited_field = inherited_field
         self._stop_timeout_s = drain_timeout_s + STOP_GRACE_S
 
     def pids(self) -> list[int]:
@@ -93,7 +96,15 @@ class WorkerPool:
             ConfigError: A worker exited with code 2 before it was ready.
             Unavailable: A worker exited for another reason before it was ready.
         """
-        return await gather_until(stopping, map(self._start_and_keep_running, range(self._count)))
+        lines: list[str] = []
+        if self._inherited_field is not None:
+            lines = await gather_until(stopping, [self._start_and_keep_running(0)])
+            if stopping.is_set():
+                return lines
+            for command in self._commands.values():
+                command.extend([f"--{self._inherited_field}", join_field(lines, self._inherited_field)])
+        remaining = range(len(lines), len(self._commands))
+        return lines + await gather_until(stopping, map(self._start_and_keep_running, remaining))
 
     async def stop(self) -> bool:
         """Send SIGTERM to every worker, wait for the stop timeout, and kill those that are still running.

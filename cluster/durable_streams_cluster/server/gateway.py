@@ -65,15 +65,21 @@ If its connection closed without a response, a client might repeat an append tha
 
 
 async def run_gateway(
-    config: GatewayConfig, stopping: asyncio.Event, on_ready: Callable[[Addresses], None], *, reuse_port: bool = False
+    config: GatewayConfig,
+    stopping: asyncio.Event,
+    on_ready: Callable[[Addresses, str], None],
+    *,
+    reuse_port: bool = False,
+    deployment: str = "",
 ) -> None:
     """Run a gateway until ``stopping`` is set, then drain it.
 
     Args:
         config: The gateway's configuration.
         stopping: Set by a signal handler.
-        on_ready: Called once, with the bound addresses, when the gateway serves requests.
+        on_ready: Called once, with the bound addresses and the deployment ID, when the gateway serves requests.
         reuse_port: Whether other worker processes listen on the same address.
+        deployment: The ID of the only deployment to serve. If empty, the gateway pins the first one that answers.
 
     Raises:
         ConfigError: An address is in use, or a configured file is invalid.
@@ -82,10 +88,13 @@ async def run_gateway(
     security = Security(config.auth_file, config.tls, clock=clock, supervisor=Supervisor(metrics))
     token = config.token or (GatewayTokenProvider(security, clock) if security.signing_key is not None else None)
     transport = GrpcTransport(config.target, token, load_target_tls(config))
+    transport.pin.accept(deployment)
     gateway = Gateway(
         config=config, security=security, metrics=metrics, transport=transport, clock=clock, reuse_port=reuse_port
     )
-    starting = asyncio.create_task(gateway.start(on_ready), name="start")
+    starting = asyncio.create_task(
+        gateway.start(lambda addresses: on_ready(addresses, transport.pin.deployment)), name="start"
+    )
     stopped = asyncio.create_task(stopping.wait(), name="stopping")
     try:
         await asyncio.wait({starting, stopped}, return_when=asyncio.FIRST_COMPLETED)

@@ -295,6 +295,27 @@ def test_restarts_killed_worker(node: Server, tmp_path: Path) -> None:
         assert os.path.exists(f"/proc/{ready.pids[1]}")
 
 
+def test_restarted_workers_refuse_a_new_deployment(tmp_path: Path) -> None:
+    def read_verdict(ops: str) -> str:
+        """Return the worker's readiness report once it has accepted or refused the node. Until then, return ""."""
+        with contextlib.suppress(httpx.TransportError):
+            response = httpx.get(f"{ops}/readyz")
+            if response.is_success or "belongs to deployment" in response.text:
+                return response.text
+        return ""
+
+    with running_server("--in-memory") as node, running(make_gateway(node, tmp_path, "--workers", "2")) as server:
+        assert isinstance(server, GatewayServer)
+        ready = ReadyLine(server)
+        node.kill()
+        for pid in ready.pids:
+            kill(pid)
+        wait_for_exit(ready.pids)
+        node.start()  # An in-memory node starts a new deployment.
+        wait_until(lambda: all(map(read_verdict, ready.ops)), "a worker did not reach the node")
+        assert all("belongs to deployment" in read_verdict(ops) for ops in ready.ops)
+
+
 def test_workers_exit_when_supervisor_is_killed(node: Server, tmp_path: Path) -> None:
     server = make_gateway(node, tmp_path, "--workers", "2")
     server.start()

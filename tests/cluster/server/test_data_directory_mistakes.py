@@ -19,7 +19,7 @@ from durable_streams_client import BadRequestError, Client
 from durable_streams_cluster.admin import offline
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.gateway import GatewayConfig
-from durable_streams_cluster.config.node import Addresses, Config
+from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.server import preflight
 from durable_streams_cluster.server.gateway import run_gateway
 from durable_streams_cluster.server.node import run_node
@@ -149,12 +149,13 @@ async def test_copy_of_a_running_member_and_swapped_members_exit(
 @pytest.mark.parametrize("mistake", ["missing", "restored"])
 async def test_clients_and_gateway_refuse_a_new_cluster(tmp_path: Path, mistake: str) -> None:
     node, stopping = Node(tmp_path), asyncio.Event()
-    proxy, ready = Node(tmp_path), asyncio.Future[Addresses]()
+    proxy, ready = Node(tmp_path), asyncio.Event()
     settings = {"target": node.addresses["grpc"], "http": proxy.addresses["http"], "ops": proxy.addresses["ops"]}
-    gateway = asyncio.create_task(run_gateway(GatewayConfig.load(settings, {}, None), stopping, ready.set_result))
+    config = GatewayConfig.load(settings, {}, None)
+    gateway = asyncio.create_task(run_gateway(config, stopping, lambda *_: ready.set()))
     async with Client(node.addresses["grpc"]) as grpc, Client(f"http://{node.addresses['http']}") as http:
         async with running(node):
-            await ready
+            await ready.wait()
             for client in (grpc, http):
                 await client.stream("s").create()
         node.lose_directory(mistake)

@@ -268,13 +268,12 @@ async def test_rejects_requests_without_credentials(tmp_path: Path) -> None:
 
 async def test_stops_before_cluster_responds() -> None:
     (port,) = free_ports(1)
-    stopping = asyncio.Event()
-    ready: list[Addresses] = []
-    running = asyncio.ensure_future(run_gateway(config(target=f"{LOOPBACK}:{port}"), stopping, ready.append))
+    stopping, ready = asyncio.Event(), asyncio.Event()
+    running = asyncio.ensure_future(run_gateway(config(target=f"{LOOPBACK}:{port}"), stopping, lambda *_: ready.set()))
     await asyncio.sleep(0.1)
     stopping.set()
     await running
-    assert ready == []
+    assert not ready.is_set()
 
 
 @pytest.mark.parametrize("listener", ["http", "ops"])
@@ -283,7 +282,7 @@ async def test_address_in_use_fails_start_and_releases_ports(listener: str) -> N
     with socket.create_server((LOOPBACK, ports[listener])):
         flags = {name: f"{LOOPBACK}:{port}" for name, port in ports.items()}
         with pytest.raises(ConfigError, match=f"{listener}: cannot listen on {flags[listener]}: the address is in use"):
-            await run_gateway(config(**flags), asyncio.Event(), lambda _: None)
+            await run_gateway(config(**flags), asyncio.Event(), lambda *_: None)
     for port in ports.values():
         socket.create_server((LOOPBACK, port)).close()
 

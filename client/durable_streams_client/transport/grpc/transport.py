@@ -98,6 +98,7 @@ class GrpcTransport:
         self._tls = tls
         self._tls_files = tls.read() if tls is not None else None
         self._table = RoutingTable(targets, RANDOM.randrange(len(targets)))
+        self.pin = self._table.default.pin
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._retired_channels: list[grpc.aio.Channel] = []
         """Channels from before the last TLS reload. They may still carry calls."""
@@ -108,7 +109,7 @@ class GrpcTransport:
         self.subscriptions = GrpcSubscriptions(self._channel, self._invoke)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
-        deployment = self._table.default.pin.deployment
+        deployment = self.pin.deployment
         return (*self._credentials(), (DEPLOYMENT_KEY, deployment)) if deployment else self._credentials()
 
     def shard_of(self, path: str) -> int:
@@ -195,7 +196,7 @@ class GrpcTransport:
         call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=self._metadata())
         try:
             async for report in call:
-                if not self._table.default.pin.accept(report.deployment if report.shards else report.cluster):
+                if not self.pin.accept(report.deployment if report.shards else report.cluster):
                     return  # The call began before the transport was pinned. The next one carries the pin.
                 yield report
         except grpc.aio.AioRpcError as error:
