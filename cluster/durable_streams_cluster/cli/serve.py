@@ -105,13 +105,13 @@ def _serve_node(config: Config) -> int:
 
 
 def _supervise_shards(config: Config, argv: Sequence[str]) -> int:
-    from durable_streams_cluster.server.preflight import check_node  # See `_serve_node`.
+    from durable_streams_cluster.server.preflight import check_files  # See `_serve_node`.
 
     is_clean = True
 
     async def main(config: Config, stopping: asyncio.Event, on_ready: Callable[[str], None]) -> None:
         nonlocal is_clean
-        check_node(config)  # Reports an error once, before any process starts.
+        check_files(config)  # Reports an error once, before any process starts.
         shared = {"http": config.listen.http, "grpc": config.listen.grpc}
         program = child_command("serve", *argv)
         try:

@@ -21,12 +21,17 @@ def check_assignment(state: GroupState, shard: int, shard_count: int) -> bool:
         return True
     if state.shard_count == 1 and state.next_stream_id == 1:
         return False
-    stored_flags = f"with --shards {state.shard_count} --shard {state.shard}"
-    stored, configured = _describe(state.shard, state.shard_count), _describe(shard, shard_count)
-    raise ConfigError(
+    raise build_mismatch_error(state.shard, state.shard_count, shard, shard_count)
+
+
+def build_mismatch_error(stored_shard: int, stored_count: int, shard: int, shard_count: int) -> ConfigError:
+    """Return the error for data of one shard on a node that is configured as another."""
+    stored_flags = f"with --shards {stored_count} --shard {stored_shard}"
+    stored, configured = _describe(stored_shard, stored_count), _describe(shard, shard_count)
+    return ConfigError(
         f"this node's data was created as {stored}, but the node is configured as {configured}. The shard count and "
         f"the shard number cannot be changed. Next step: start the node "
-        f"{stored_flags if state.shard_count > 1 else 'without --shards'}, or create a new cluster with new data "
+        f"{stored_flags if stored_count > 1 else 'without --shards'}, or create a new cluster with new data "
         "directories"
     )
 

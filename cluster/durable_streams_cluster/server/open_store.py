@@ -13,7 +13,7 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import derive_cluster_id
 from durable_streams_cluster.routing.assignment import check_assignment
-from durable_streams_cluster.server.preflight import check_layout
+from durable_streams_cluster.server.preflight import check_identity, check_layout
 from durable_streams_cluster.storage import keys, quarantine
 from durable_streams_cluster.storage.ballast import stat_disk
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity, read_recovered_identity
@@ -157,8 +157,7 @@ def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
     """Load or create the directory's identity, and check that the identity file and the store agree.
 
     Raises:
-        ConfigError: The directory is in the middle of a multi-node bootstrap, but the node is configured without peers.
-            Or the data belongs to another shard number or shard count.
+        ConfigError: The data belongs to another shard number or shard count, or ``check_identity`` fails.
         CorruptData: The identity file or the store is missing, or they belong to different directories.
     """
     stored_identity = file.open(config.node, SystemRandom().getrandbits)
@@ -185,18 +184,8 @@ def load_identity(config: Config, kv: Kv, file: IdentityFile) -> StoredIdentity:
             "Next step: restore the store, or start the node on a new --data-dir, so that it rejoins its cluster"
         )
     check_assignment(StreamStore(kv).committed.group_state(), config.shard, config.shards)
+    check_identity(config, stored_identity)
     names = [member.node for member in config.initial_cluster]
-    if (
-        len(stored_identity.initial_members) > 1
-        and not stored_identity.bootstrapped
-        and len(names) <= 1
-        and not config.join
-    ):
-        member_names = ", ".join(member.node for member in stored_identity.initial_members)
-        raise ConfigError(
-            f"{config.data_dir} was bootstrapping a cluster with {member_names}, which may already be running. "
-            "Next step: pass the same --initial-cluster as before, or use a new --data-dir"
-        )
     membership = StreamStore(kv).membership() or stored_identity.initial_membership
     if len(names) > 1 and len(stored_identity.initial_members) == 1 and membership.nodes == (stored_identity.node,):
         # Not an error: a node that restarts with the new setting before any new member has joined must still start.

@@ -9,19 +9,30 @@ from durable_streams_client.transport.tls import Tls
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.host import shard_config
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.config.schema import TlsFiles
+from durable_streams_cluster.config.schema import Address, TlsFiles
 from durable_streams_cluster.config.server import ServerConfig
+from durable_streams_cluster.membership.relocation import Relocation, is_relocated
+from durable_streams_cluster.routing.assignment import build_mismatch_error
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.storage.data_dir import check_shard_count, check_writable, shard_data_dir
-from durable_streams_cluster.storage.identity import IdentityFile
+from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.telemetry.tracing import create_span_factory
 
 
 def check_node(config: Config) -> None:
+    """Run :func:`check_files`, and :func:`check_identity` for each data directory."""
+    check_files(config)
+    for process_config in _list_store_configs(config):
+        if (identity := IdentityFile(Path(process_config.data_dir)).read()) is not None:
+            check_identity(process_config, identity)
+
+
+def check_files(config: Config) -> None:
     """Check the files and the data directory of a node, or of all shards of a host.
 
     Raises:
@@ -32,17 +43,60 @@ def check_node(config: Config) -> None:
     if config.in_memory:
         return
     check_layout(config)
-    root = Path(config.data_dir)
-    shard_dirs = [shard_data_dir(root, shard, config.shards) for shard in range(config.shards)]
-    for directory in shard_dirs if config.is_supervisor else [root]:
+    for process_config in _list_store_configs(config):
+        directory = Path(process_config.data_dir)
         check_writable(directory)
         IdentityFile(directory).read_for_node(config.node)
+
+
+def _list_store_configs(config: Config) -> list[Config]:
+    """Return the configuration of each process that opens a data directory."""
+    if config.in_memory:
+        return []
+    if not config.is_supervisor:
+        return [config]
+    root, count = Path(config.data_dir), config.shards
+    return [shard_config(config, shard, str(shard_data_dir(root, shard, count))) for shard in range(count)]
+
+
+def check_identity(config: Config, identity: StoredIdentity) -> None:
+    """Raise ConfigError if one process may not run the data directory that has this identity.
+
+    A node calls this once it holds the lock, so that it reports a directory in use as locked, and not as moved.
+    """
+    if identity.bootstrapped:
+        _check_shard_number(config, identity)
+        _check_not_moved(config, identity)
+    elif len(identity.initial_members) > 1 and len(config.initial_cluster) <= 1 and not config.join:
+        member_names = ", ".join(member.node for member in identity.initial_members)
+        raise ConfigError(
+            f"{config.data_dir} was bootstrapping a cluster with {member_names}, which may already be running. "
+            "Next step: pass the same --initial-cluster as before, or use a new --data-dir"
+        )
+
+
+def _check_shard_number(config: Config, identity: StoredIdentity) -> None:
+    """Raise ConfigError if the ``directory`` file lists the node's cluster as another shard."""
+    cached = DirectoryFile(Path(config.data_dir)).load()
+    clusters = [entry.cluster for entry in cached.shards] if cached is not None else []
+    if identity.cluster in clusters:
+        shard, shard_count = clusters.index(identity.cluster), len(clusters)
+        if (shard, shard_count) != (config.shard, config.shards):
+            raise build_mismatch_error(shard, shard_count, config.shard, config.shards)
+
+
+def _check_not_moved(config: Config, identity: StoredIdentity) -> None:
+    """Raise ConfigError if a shard's only member has moved without ``--moved-from``. No peer can confirm that move."""
+    address = str(Address(config.advertise, config.listen.peer.port))
+    moved_from = [str(previous) for previous in config.moved_from]
+    if config.shards > 1 and not identity.peers and is_relocated(identity, address, moved_from):
+        raise ConfigError(Relocation(identity.address).explanation)
 
 
 def check_layout(config: Config) -> None:
     """Raise ConfigError if the data directory's layout does not match the configuration.
 
-    Every process runs this before it opens a store. Add new checks of the directory here.
+    Every process runs this before it opens a store. Add new checks of the directory here or to ``check_identity``.
     """
     check_shard_count(Path(config.data_dir), config.shards, is_one_process=not config.is_supervisor)
     if config.is_supervisor:

@@ -5,10 +5,13 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from durable_streams_client.cli.main import main
 from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.raft import Member
+from durable_streams_cluster.routing.directory import Directory, ShardEntry
 from durable_streams_cluster.storage.data_dir import DataDir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 
@@ -94,6 +97,48 @@ def test_accepts_usable_files_and_changes_nothing(
         running_node.close()
     assert 'auth-file = "auth.toml"' in capsys.readouterr().out
     assert set(Path().rglob("*")) == before
+
+
+def register_shards(*clusters: str, peers: tuple[tuple[NodeId, str], ...] = ()) -> None:
+    """Give the directories in ``two-shards`` these cluster IDs. The deployment registered c0 and c1, in that order."""
+    directory = Directory("c0", (), (ShardEntry("c0"), ShardEntry("c1")))
+    for shard, cluster in enumerate(clusters):
+        path, address = Path(f"two-shards/shard-{shard}-of-2"), f"127.0.0.1:{4439 + 200 * shard}"
+        identity = StoredIdentity(NodeId("n1"), 1, cluster, bootstrapped=True, peers=peers, address=address)
+        IdentityFile(path).write(identity)
+        (path / "directory").write_bytes(msgspec.json.encode(directory))
+
+
+@pytest.mark.parametrize(
+    ("clusters", "flags", "message"),
+    [
+        (["c1", "c0"], "--data-dir two-shards --shards 2", "created as shard 1 of 2"),
+        (["c0", "c1"], "--data-dir two-shards/shard-0-of-2", "created as shard 0 of 2"),
+        (["c0", "c1"], "--data-dir two-shards --shards 2 --base-port 5000", "last ran at 127.0.0.1:4439"),
+    ],
+)
+def test_refuses_misplaced_shard(
+    clusters: list[str], flags: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    register_shards(*clusters)
+    assert main(["config", "check", *flags.split()], {}) == 2
+    assert message in capsys.readouterr().err
+
+
+def test_accepts_shards_that_are_in_place_or_may_move() -> None:
+    check = ["config", "check", "--data-dir", "two-shards", "--shards", "2"]
+    register_shards("c0", "c1")
+    assert main(check, {}) == 0
+    assert main([*check, "--base-port", "5000", "--moved-from", "127.0.0.1:4439"], {}) == 0
+    register_shards("c0", "c1", peers=((NodeId("n2"), "other:4439"),))
+    assert main([*check, "--base-port", "5000"], {}) == 0
+
+
+def test_refuses_single_node_start_during_multi_node_bootstrap(capsys: pytest.CaptureFixture[str]) -> None:
+    members = (Member(NodeId("n1"), 1), Member(NodeId("n2"), 2))
+    IdentityFile(Path("one-shard")).write(StoredIdentity(NodeId("n1"), 1, "c0", members))
+    assert main(["config", "check", "--data-dir", "one-shard"], {}) == 2
+    assert "was bootstrapping a cluster with n1, n2" in capsys.readouterr().err
 
 
 def test_refuses_data_directory_that_is_not_writable(

@@ -114,7 +114,7 @@ async def create_two_shards(root: Path) -> list[Node]:
 
 
 def check_host(root: Path, **settings: str) -> None:
-    preflight.check_node(Config.load({"data-dir": str(root), "shards": "2", **settings}, {}, None))
+    preflight.check_files(Config.load({"data-dir": str(root), "shards": "2", **settings}, {}, None))
 
 
 # --- One shard.
