@@ -17,6 +17,7 @@ _HEADER_NAMES: Mapping[bytes, str] = {
     for name in (
         "If-Match",
         "If-None-Match",
+        "If-Unmodified-Since",
         "Max-Stream-Id",
         "Stream-Expected-Offset",
         "Stream-Incarnation",
@@ -56,6 +57,8 @@ class Conditions:
     def _check_header(self, method: str, name: str, value: bytes) -> None:
         if name == "If-None-Match" and method in ("GET", "HEAD"):
             return  # Caches add it, and a full response is always correct.
+        if name == "If-Unmodified-Since" and method in ("GET", "HEAD"):
+            return  # A stream has no modification date (RFC 9110 13.1.4). Ignoring it is unsafe only on a write.
         if name == "If-Match" and value == b"*" and method != "PUT":
             return  # It only requires that the target exists (RFC 9110 13.1.1), as these methods do anyway.
         if name not in self.headers:
