@@ -47,8 +47,8 @@ class Relocation:
         return (
             f"this data directory last ran at {self._previous_address}, so it was moved or copied. Next step: if it "
             "was moved, pass the address of a member that has not moved to --join, or confirm the move with "
-            f"--moved-from {self._previous_address} (with serve --shards N, the previous address of --peer). "
-            "For a second deployment, restore a backup instead"
+            f"--moved-from {self._previous_address} (with serve --shards N, pass the previous value of --peer "
+            "instead). For a second deployment, restore a backup instead"
         )
 
     def record_peer(self, node: NodeId, address: str) -> None:

@@ -6,7 +6,7 @@ The field names are the JSON keys in the directory stream and in each node's cop
 import msgspec
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_proto.slots import SlotMap, SlotRange
 
 
@@ -61,6 +61,7 @@ class Registration(msgspec.Struct, frozen=True):
         restored_from: The ID of the backup that the cluster came from, if any.
         deployment: The deployment that the cluster's data belongs to. Empty if it has not registered in any.
         moved_from: The leader's ``--moved-from`` addresses.
+        connected: The peer addresses of the leader and of the members that it is connected to.
     """
 
     shard: int
@@ -69,6 +70,7 @@ class Registration(msgspec.Struct, frozen=True):
     restored_from: str = ""
     deployment: str = ""
     moved_from: tuple[str, ...] = ()
+    connected: tuple[str, ...] = ()
 
 
 def create_directory(cluster: str, shard_count: int, restored_from: str = "") -> Directory:
@@ -92,6 +94,7 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
     Raises:
         ConfigError: The shard count or the backup differs, the shard belongs to another cluster, the cluster is
             another shard, or it is registered at other addresses.
+        Unavailable: Only members that the leader is not connected to have registered addresses.
     """
     shard, entry, shards = registration.shard, registration.entry, directory.shards
     refusal = f"cannot register cluster {entry.cluster} as shard {shard} of deployment {directory.deployment}"
@@ -117,8 +120,11 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
             f"{refusal}: cluster {current.cluster} serves that shard. Next step: correct --shard or --directory, or "
             f"start this node with a new --data-dir and --join {addresses}"
         )
-    claimed = {*entry.peer_addresses, *registration.moved_from}
+    claimed = {*registration.connected, *registration.moved_from}
     if current.cluster == entry.cluster and addresses and claimed.isdisjoint(current.peer_addresses):
+        if not set(entry.peer_addresses).isdisjoint(current.peer_addresses):
+            # Not a refusal: that member may be restarting. It may also follow the moved originals of these members.
+            raise Unavailable(f"{refusal}: its leader is not connected to any member at {addresses}")
         raise ConfigError(
             f"{refusal}: that cluster is registered at {addresses}, so this node may run on an outdated copy. "
             f"Next step: stop this node. If its members have replaced those, start it with --moved-from {addresses}"

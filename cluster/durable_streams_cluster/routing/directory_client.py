@@ -1,8 +1,9 @@
 """A node's view of the directory, and the registration of its shard.
 
-A node adopts only a directory that lists its own cluster, and in which every shard has registered. Its cached copy
-therefore proves that its data directory belongs to the registered cluster. An unsafe recovery changes the cluster ID
-but keeps the copy, which entitles the new cluster to ask to replace the old one. A backup does not contain the copy.
+A node adopts only a directory that lists its own cluster and peer address, and in which every shard has registered.
+Its cached copy therefore proves that its data directory belongs to the registered cluster, but not that the shard has
+not moved since. An unsafe recovery changes the cluster ID but keeps the copy, which entitles the new cluster to ask
+to replace the old one. A backup does not contain the copy.
 """
 
 import asyncio
@@ -38,17 +39,20 @@ class DirectoryClient:
     Args:
         shards: The calls to shard 0.
         cluster: The cluster ID of this node.
+        address: The peer address of this node.
         cache: Keeps the directory across restarts.
         group_state: Returns the shard's replicated state.
         moved_from: The node's ``--moved-from`` addresses.
         members: Returns the shard's members if this node is its active leader, otherwise None.
-        on_change: Called when ``current`` or ``registered_in`` has changed.
+        connected: Returns the peer addresses of this node and of the members that it is connected to.
+        on_change: Called when ``current``, ``is_confirmed`` or ``registered_in`` has changed.
         on_refused: Called if the directory does not accept this node's cluster. The node must stop.
 
     Attributes:
         current: The latest complete directory that lists this node's cluster. None until there is one.
+        is_confirmed: Whether shard 0 has sent a complete directory that lists this node since the node started.
         registered_in: The ID of the deployment that lists this node's cluster, even if it is incomplete. Else empty.
-        problem: The reason why ``current`` is None.
+        problem: The reason why this node is not confirmed.
     """
 
     def __init__(
@@ -56,22 +60,27 @@ class DirectoryClient:
         *,
         shards: ShardCalls,
         cluster: str,
+        address: str,
         cache: DirectoryCache,
         group_state: Callable[[], GroupState],
         moved_from: Sequence[str],
         members: Callable[[], Sequence[ShardMember] | None],
+        connected: Callable[[], Sequence[str]],
         on_change: Callable[[], None],
         on_refused: Callable[[ConfigError], None],
     ) -> None:
         self._shards = shards
         self._cluster = cluster
+        self._address = address
         self._cache = cache
         self._group_state = group_state
         self._moved_from = tuple(moved_from)
         self._members = members
+        self._connected = connected
         self._on_change = on_change
         self._on_refused = on_refused
         self.current: Directory | None = None
+        self.is_confirmed = False
         self.registered_in = ""
         self.problem = "shard 0 has not answered yet"
         self._latest: Directory | None = None
@@ -97,6 +106,11 @@ class DirectoryClient:
     def deployment_id(self) -> str:
         """The deployment ID. Empty until this node's cluster is known to be registered."""
         return self.current.deployment if self.current is not None else ""
+
+    @property
+    def has_shard_0_answered(self) -> bool:
+        """Whether the shard 0 of this shard's deployment has sent a directory since this node started."""
+        return self._latest is not None and self._latest.deployment == self._group_state().deployment
 
     def members_of(self, shard: int) -> tuple[ShardMember, ...]:
         """Return the registered members of ``shard``, as far as they are known."""
@@ -139,12 +153,18 @@ class DirectoryClient:
                     with contextlib.suppress(ClusterError):  # ``follow`` reports why shard 0 is unavailable.
                         state = self._group_state()
                         registration = Registration(
-                            shard, shard_count, entry, state.restored_from, state.deployment, self._moved_from
+                            shard,
+                            shard_count,
+                            entry,
+                            restored_from=state.restored_from,
+                            deployment=state.deployment,
+                            moved_from=self._moved_from,
+                            connected=tuple(self._connected()),
                         )
                         if refusal := await self._shards.call(0, REGISTER, registration, timeout_s=CALL_TIMEOUT_S):
                             self._on_refused(ConfigError(refusal))
                             return
-            await asyncio.sleep(RETRY_INTERVAL_S if self.current is None else CHECK_INTERVAL_S)
+            await asyncio.sleep(CHECK_INTERVAL_S if self.is_confirmed else RETRY_INTERVAL_S)
 
     def _observe(self, directory: Directory) -> None:
         self._latest, shard = directory, self._shards.shard
@@ -156,11 +176,16 @@ class DirectoryClient:
             self.problem = f"shard 0 belongs to deployment {directory.deployment}, but this shard to {deployment}"
         elif lists_cluster(directory, shard, self._cluster):
             self._predecessor, self.registered_in = entry.predecessor, directory.deployment
-            if missing := unregistered_shards(directory):
+            if self._address not in entry.peer_addresses:
+                self.problem = (
+                    f"the shard is registered at {','.join(entry.peer_addresses)}, but not at {self._address}, so this "
+                    "data directory may be outdated"
+                )
+            elif missing := unregistered_shards(directory):
                 self.problem = f"these shards have not registered in the new deployment: {', '.join(map(str, missing))}"
                 self._on_change()
-            elif directory != self.current:
-                self.current = directory
+            elif directory != self.current or not self.is_confirmed:
+                self.current, self.is_confirmed = directory, True
                 self._has_changed.set()
                 self._on_change()
         elif entry.predecessor == self._cluster:

@@ -1,6 +1,7 @@
 """The parts that a node has only in a sharded deployment: its router, its links and its view of the directory."""
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import cast
@@ -35,7 +36,11 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1 import streams_pb2 as pb
 
+log = logging.getLogger(__name__)
+
 DRAIN_POLL_S = 0.02
+CONFIRMATION_TIMEOUT_S = 5.0
+"""Time for which a starting node waits for shard 0. It must outlast an election in that shard."""
 
 
 class ShardedNode:
@@ -48,6 +53,7 @@ class ShardedNode:
         shard_count: The number of shards.
         seeds: Peer addresses of shard 0, which are dialed in addition to those in the directory.
         cluster: The cluster ID of this node's shard.
+        address: The peer address of this node.
         driver: The driver of the local replica, which must not have started.
         build_local: Builds the stream service of the local replica.
         connected_members: Returns this node and the members of its shard that it is connected to, by name.
@@ -78,6 +84,7 @@ class ShardedNode:
         shard_count: int,
         seeds: Sequence[str],
         cluster: str,
+        address: str,
         driver: Driver,
         build_local: Callable[[ShardCalls], LocalStreamService],
         connected_members: Callable[[], Mapping[NodeId, ShardMember]],
@@ -111,10 +118,12 @@ class ShardedNode:
         self.directory = DirectoryClient(
             shards=self.calls if shard == 0 else RoutedShardCalls(shard, slots, self._directory_shard_client),
             cluster=cluster,
+            address=address,
             cache=cache,
             group_state=self._group.view.group_state,
             moved_from=moved_from,
             members=self._members_to_register,
+            connected=lambda: [member.peer_address for member in connected_members().values()],
             on_change=self._on_directory_change,
             on_refused=on_fatal,
         )
@@ -139,6 +148,7 @@ class ShardedNode:
         unexported = Metrics()
         self._links = LinkServer(lambda _: self._link_status(), limits, budget, unexported, use_trace_parent)
         self._balancer = LeaderBalancer(driver, self.calls, connected_members)
+        self._is_confirmation_overdue = False
         self._may_serve = asyncio.Event()
         self._has_adopted_directory = asyncio.Event()
         self._has_registered = asyncio.Event()
@@ -160,6 +170,7 @@ class ShardedNode:
         await self._driver.supervisor.run_all(
             {
                 "slot-assignment": self._commit_slots,
+                "confirmation-timeout": self._time_out_confirmation,
                 "seed-link": self._close_seed_client,
                 "directory-watch": self.directory.follow,
                 "directory-cache": self.directory.keep_cached,
@@ -184,7 +195,7 @@ class ShardedNode:
             return True, name
         if self._relocation.is_pending:
             return False, self._relocation.explanation
-        if self.directory.current is not None:
+        if self.directory.is_confirmed:
             return False, f"waiting for the slots of {name} to be committed"
         return False, (
             f"waiting to serve as {name} ({self.directory.problem}). Next step: if this persists, check that every "
@@ -221,8 +232,7 @@ class ShardedNode:
         self._has_registered.set()
         if self.directory.current is not None:
             self._has_adopted_directory.set()
-        if self.shard == 0:
-            self._serve_if_entitled()  # At once, because the other shards start to route to this one.
+        self._serve_if_entitled()  # At once, because the other shards start to route to this one.
         self._notify()
 
     async def _close_seed_client(self) -> None:
@@ -251,7 +261,7 @@ class ShardedNode:
                 if self.shard == 0 and self._leads_unassigned_group:
                     await self._check_no_other_deployment()
                     await assign_slots(self._group, self.shard, self._slots)
-                elif self.shard > 0 and self.directory.current is not None:
+                elif self.shard > 0 and self.directory.current is not None and not self._is_assigned:
                     await assign_slots(self._group, self.shard, self._slots, self.directory.deployment_id)
                 else:
                     await asyncio.sleep(RETRY_INTERVAL_S)
@@ -282,12 +292,32 @@ class ShardedNode:
 
     def _serve_if_entitled(self) -> bool:
         """Start to serve the shard's slots if this node's cluster is entitled to them. Raises ConfigError."""
-        # Except on shard 0, the assignment implies a registration, unless the data was inherited from another cluster.
-        is_registered = self.directory.current is not None or (self.shard > 0 and not self._is_recovered)
-        if self._is_assigned and is_registered:
+        if not self._may_serve.is_set() and self._is_assigned and self._is_registered:
+            if self.shard > 0 and not self.directory.is_confirmed:
+                fields = {"reason": self.directory.problem}
+                log.warning("serving without a confirmation from shard 0", extra={"fields": fields})
             self._group.is_awaiting_slots = False
             self._may_serve.set()
         return self._may_serve.is_set()
+
+    @property
+    def _is_registered(self) -> bool:
+        """Whether this node counts as a registered member of its shard.
+
+        The old data directories of a moved shard also have the assignment and a cached directory, and the writes that
+        they acknowledge are lost. A node therefore relies on its stored state only if shard 0 does not answer.
+        """
+        directory = self.directory
+        if self.shard == 0 or directory.is_confirmed:
+            return directory.current is not None
+        if directory.has_shard_0_answered or not self._is_confirmation_overdue:
+            return False
+        # The assignment implies a registration, unless the data was inherited from another cluster.
+        return directory.current is not None or not self._is_recovered
+
+    async def _time_out_confirmation(self) -> None:
+        await asyncio.sleep(CONFIRMATION_TIMEOUT_S)
+        self._is_confirmation_overdue = True
 
     # -------------------------------------------------------------------------------------------------------- topology
 

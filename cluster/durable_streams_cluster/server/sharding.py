@@ -67,6 +67,7 @@ def build_sharded_node(
         shard_count=config.shards,
         seeds=[str(address) for address in config.directory],
         cluster=joined.stored_identity.cluster,
+        address=joined.address,
         driver=driver,
         build_local=build_local,
         connected_members=connected_members,

@@ -11,10 +11,17 @@ from durable_streams_cluster.api.interface import OffsetSentinel, StreamInfo
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.validation import BadRequest, validate_path
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
-from durable_streams_cluster.routing.directory import Registration, ShardEntry, apply_registration, create_directory
+from durable_streams_cluster.routing.directory import (
+    Registration,
+    ShardEntry,
+    ShardMember,
+    apply_registration,
+    create_directory,
+)
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
-from durable_streams_cluster.routing.directory_service import WATCH
+from durable_streams_cluster.routing.directory_service import REGISTER, WATCH
 from durable_streams_cluster.routing.shard_client import ShardClient
+from durable_streams_cluster.routing.sharded_node import CONFIRMATION_TIMEOUT_S
 from durable_streams_cluster.service.backup_holds import HOLD
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
@@ -64,6 +71,18 @@ def test_refuses_conflicting_registration(registration: Registration, problem: s
         apply_registration(DIRECTORY, registration)
 
 
+def test_disconnected_member_does_not_entitle_a_cluster_to_change_its_addresses() -> None:
+    def entry(*addresses: str) -> ShardEntry:
+        return ShardEntry("c1", tuple(ShardMember(address[0], address, "") for address in addresses))
+
+    directory = apply_registration(DIRECTORY, Registration(1, 3, entry("a:2", "b:2", "c:1")))
+    registration = Registration(1, 3, entry("a:1", "b:1", "c:1"), connected=("a:1", "b:1"))
+    with pytest.raises(Unavailable, match="not connected to any member at a:2,b:2,c:1"):
+        apply_registration(directory, registration)
+    for accepted in (replace(registration, connected=("a:1", "c:1")), replace(registration, moved_from=("a:2",))):
+        assert apply_registration(directory, accepted).shards[1] == registration.entry
+
+
 async def test_no_client_can_name_or_list_the_directory() -> None:
     with pytest.raises(BadRequest):
         validate_path(DIRECTORY_STREAM, "path", 1024, by_gateway=True)
@@ -102,6 +121,33 @@ async def test_restarted_node_serves_and_routes_while_shard_0_is_down() -> None:
         await deployment.restart(1)
         for shard in (1, 2):
             assert isinstance(await deployment.shards[1].router.submit(create(deployment.path_on(shard))), Created)
+
+
+@pytest.mark.parametrize("keeps_cache", [False, True])
+async def test_old_directory_of_a_moved_shard_never_serves(keeps_cache: bool) -> None:
+    async with running_shards(2) as deployment:
+        old, path = deployment.shards[1], deployment.path_on(1)
+        await old.stop()
+        moved = ShardEntry("c1", (ShardMember("n1", "moved:1", ""),))
+        registration = Registration(1, 2, moved, moved_from=("c1:1",))
+        assert await deployment.shards[0].calls.call(0, REGISTER, registration, timeout_s=5) == ""
+        cache = old.cache if keeps_cache else MemoryDirectoryCache()
+        node = deployment.shards[1] = ShardNode(deployment, 1, old.world.kv, cache, old.cluster)
+        await node.start(background=True)
+        for _ in range(2):  # Before shard 0 answers, and after the time for which a node waits for an answer.
+            assert not node.sharded.check_assigned()[0]
+            with pytest.raises(Unavailable):
+                await node.router.submit(create(path))
+            with pytest.raises(Unavailable):
+                await node.router.head(path)
+            await asyncio.sleep(2 * CONFIRMATION_TIMEOUT_S)
+        assert "that cluster is registered at moved:1" in str(node.world.fatal[0])
+
+
+async def test_restarted_node_serves_as_soon_as_shard_0_confirms_it() -> None:
+    async with running_shards(2) as deployment, asyncio.timeout(CONFIRMATION_TIMEOUT_S / 2):
+        await deployment.restart(1)
+        assert deployment.shards[1].sharded.directory.is_confirmed
 
 
 @pytest.mark.parametrize("keeps_cache", [False, True])
@@ -160,10 +206,11 @@ async def test_replaced_cluster_stops_when_it_returns() -> None:
         old = deployment.shards[1]
         cache = MemoryDirectoryCache(old.cache.directory)
         await (await start_cluster(deployment, 1, await stop_and_recover(old), cache)).stop()
-        deployment.shards[1] = old
-        await deployment.restart(1)
-        await asyncio.sleep(2)
-        assert "cluster new1" in str(deployment.shards[1].world.fatal[0])
+        node = deployment.shards[1] = ShardNode(deployment, 1, old.world.kv, old.cache, old.cluster)
+        await node.start(background=True)
+        await asyncio.sleep(2 * CONFIRMATION_TIMEOUT_S)
+        assert "cluster new1" in str(node.world.fatal[0])
+        assert not node.sharded.check_assigned()[0]
 
 
 async def test_restored_shard_cannot_take_over_in_a_running_deployment() -> None:

@@ -202,6 +202,7 @@ async def test_old_directory_of_a_moved_shard_exits(tmp_path: Path) -> None:
     async with running(first, moved):
         assert (await first.request("HEAD", PATHS[1])).status_code == 200
         await old.expect_exit(f"that cluster is registered at {moved.peer}")
+        assert not old.ready.is_set()
 
 
 @pytest.mark.parametrize("mistake", ["missing", "restored"])

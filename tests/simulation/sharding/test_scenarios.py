@@ -65,7 +65,11 @@ class Scenario:
 
     async def settle(self) -> list[ShardState]:
         """Wait until all nodes run and nothing is left to clean up, and return the states of the shards."""
-        await self.world.wait_until(lambda: all(node.serving for node in self.world.nodes), 0.0, TIMEOUT_S)
+
+        def serves_shard(node: Node) -> bool:
+            return node.serving is not None and not node.serving.driver.group.is_awaiting_slots
+
+        await self.world.wait_until(lambda: all(map(serves_shard, self.world.nodes)), 0.0, TIMEOUT_S)
         return await wait_for_cleanup(self.world, TIMEOUT_S)
 
     def fork_follower(self) -> NodeProcess:
