@@ -5,6 +5,7 @@ Every long-running server command runs through :func:`serve`.
 
 import asyncio
 import contextlib
+import ctypes
 import gc
 import logging
 import os
@@ -17,7 +18,7 @@ from typing import NoReturn, TypeVar
 
 from durable_streams_client.cli.parser import CommandParser, Handler
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, DiskUnresponsive
-from durable_streams_cluster.common.limits import MIN_CONNECTIONS, FilePlan, Limits
+from durable_streams_cluster.common.limits import MIB, MIN_CONNECTIONS, FilePlan, Limits
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.config.server import LogConfig, ServerConfig
 from durable_streams_cluster.telemetry import logs
@@ -31,6 +32,15 @@ The disk thread waits for the GIL before and after each fsync. With Python's def
 fsync latency under load. At 0.5 ms, three nodes handled about 5% more appends with 32 and 128 writers (about the same
 as the run-to-run variance), and a single node was no slower. At 0.2 ms, throughput dropped.
 """
+
+MMAP_THRESHOLD_BYTES = 2 * MIB
+"""The size from which glibc maps each allocation separately, and returns it to the system when it is freed.
+
+By default, glibc raises this threshold to up to 32 MiB. Large appends and pages then fragment the heap of each thread:
+a gateway with a budget of 256 MiB peaked at 410 MiB, and at 247 MiB with this value.
+"""
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+"""Parameters of mallopt(3)."""
 
 _MACOS_OPEN_MAX = 10_240
 """macOS may refuse a higher open-file limit, even if the hard limit is unlimited. Its default is only 256."""
@@ -79,6 +89,7 @@ def serve(
     logs.configure(config.log.format, config.log.level, fields=log_fields)
     for warning in config.warnings:
         _log.warning("configuration warning", extra={"fields": {"detail": warning}})
+    _configure_malloc()
     loop_factory = _loop_factory()
     try:
         limits = _fit_open_files(config.limits, has_store=has_store, relays_grpc=relays_grpc)
@@ -93,6 +104,13 @@ def serve(
     except Exception as error:  # the last chance to turn an exception into an exit code
         return _report_fatal(config.log, error, EXIT_FAULT)
     return EXIT_OK
+
+
+def _configure_malloc() -> None:
+    """Apply ``MMAP_THRESHOLD_BYTES``. Do nothing unless the C library has ``mallopt``."""
+    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, 2 * MMAP_THRESHOLD_BYTES)  # The ratio that glibc keeps by default.
 
 
 async def _run(config: ConfigT, main: ServerMain[ConfigT]) -> None:
