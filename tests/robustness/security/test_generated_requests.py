@@ -27,7 +27,7 @@ from tests.robustness.security.test_pathological_input import OVERHEAD_MB, raft_
 from tests.robustness.security.workload import BINARY, CHANNEL_OPTIONS, Access, build_body, run_workload
 from tests.support.cluster_process import PORT_STRIDE, LocalCluster, is_running, running_cluster
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import LOOPBACK, peak_resident_mb, running
+from tests.support.server_process import LOOPBACK, peak_resident_mb, running, wait_until
 
 pytestmark = pytest.mark.nightly(part="security")
 
@@ -66,9 +66,13 @@ def running_deployment(folder: Path, server: str) -> Iterator[Deployment]:
     policy = folder / "auth.toml"
     policy.write_text(auth_file())
     with running_cluster(3, folder, shards=1 if server == "node" else 2, auth_file=str(policy)) as cluster:
-        leaders = [cluster.leader(shard) for shard in range(cluster.shards)]
+        # If one node leads both shards, it transfers one leadership, which would look like an election under load.
+        wait_until(
+            lambda: len({cluster.leader(shard) for shard in range(cluster.shards)}) == cluster.shards,
+            lambda: "the leaders are not balanced",
+        )
         if server == "node":
-            port = cluster.base_port + PORT_STRIDE * cluster.names.index(leaders[0])
+            port = cluster.base_port + PORT_STRIDE * cluster.names.index(cluster.leader())
             yield Deployment(cluster, port, port + 1, cluster.pids)
             return
         gateway = GatewayServer(folder / "gateway", cluster.targets)
