@@ -344,6 +344,7 @@ class LogMachine(RuleBasedStateMachine):
     def commit(self, more: int) -> None:
         self.log.commit_to(Index(min(self.last, self.log.committed + more)))
 
+    @precondition(lambda self: self.log.committed <= self.log.submitted)  # A Ready submits its entries first.
     @rule(size=st.integers(1, 3))
     def apply(self, size: int) -> None:
         batch = self.log.take_committed(size)
