@@ -135,7 +135,10 @@ class Page(msgspec.Struct):
     @property
     def size(self) -> int:
         """The total size of the appends, in bytes."""
-        return sum(len(record.body) for record in self.records)
+        size = 0
+        for record in self.records:  # Most pages have few records, for which ``sum`` takes three times as long.
+            size += len(record.body)
+        return size
 
     @property
     def content(self) -> bytes:

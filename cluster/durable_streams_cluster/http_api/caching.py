@@ -12,8 +12,16 @@ CURSOR_INTERVAL_MS = 20_000
 MAX_JITTER_S = 3600
 
 NO_STORE = b"no-store"
-VARY_BY_USER = (b"vary", b"authorization, cookie")
-"""Sent with ``private`` responses, because successive users of one browser share its cache."""
+VARY = {
+    (False, False): b"",
+    (False, True): b"accept-encoding",
+    (True, False): b"authorization, cookie",
+    (True, True): b"authorization, cookie, accept-encoding",
+}
+"""The Vary value of a page, by whether it is private and whether its coding is negotiated.
+
+A private page varies by credentials, because successive users of one browser share its cache.
+"""
 
 _CURSOR = re.compile(r"[0-9]{1,100}")
 

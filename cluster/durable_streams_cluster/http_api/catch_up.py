@@ -15,7 +15,7 @@ from durable_streams_cluster.common.asgi import Message, Send
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import Limits
-from durable_streams_cluster.http_api import caching, codings, pages, responses
+from durable_streams_cluster.http_api import codings, pages, responses
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
 from durable_streams_cluster.http_api.extensions import ResponseAborted
@@ -61,9 +61,11 @@ class CatchUpReads:
             return responses.from_read_rejection(result)
         if not (result.up_to_date or read.is_paged):
             return None
-        if _is_slow_to_render(result) or codings.negotiate(read.accept_encoding, result.size) is not None:
+        size = result.size
+        if _is_slow_to_render(result) or codings.negotiate(read.accept_encoding, size) is not None:
             return None
-        return self._page_response(self.budget.admit(result), read)
+        self.budget.check(size)
+        return self._page_response(result, read)
 
     async def response(self, path: str, read: ReadRequest, page: Page | ReadRejected | None = None) -> Response:
         """Return the response, which has ``send_body`` if it spans pages. Raises ClusterError or BadRequest.
@@ -112,8 +114,9 @@ class CatchUpReads:
 
     def _start_response(self, page: Page, read: ReadRequest, coding: str | None) -> Response:
         wall_ms = self.clock.wall_ms()
-        response = pages.response_head(page, read, wall_ms, cache_all_pages=self._cache_all_pages, coding=coding)
-        caching.add_vary(response.headers, b"accept-encoding")
+        response = pages.response_head(
+            page, read, wall_ms, cache_all_pages=self._cache_all_pages, is_negotiated=True, coding=coding
+        )
         if read.reports_stream_id:
             response.headers.append(responses.integer_header(b"stream-id", parse_numeric_id(page.stream_id)))
         return response

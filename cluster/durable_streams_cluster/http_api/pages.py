@@ -55,11 +55,13 @@ def response_head(
     cursor: str | None = None,
     *,
     cache_all_pages: bool = False,
+    is_negotiated: bool = False,
     coding: str | None = None,
 ) -> Response:
     """Build the response for a page, without its body (PROTOCOL 5.6).
 
-    ``cursor`` is given for long-polls. ``coding`` selects the ETag.
+    ``cursor`` is given for long-polls. ``is_negotiated`` means that the body depends on Accept-Encoding, and
+    ``coding`` is the result of that negotiation, which selects the ETag.
     """
     from_now = request.at is OffsetSentinel.NOW
     headers = [*COMMON, SANDBOX, responses.next_offset(page.next)]
@@ -71,18 +73,20 @@ def response_head(
         headers += responses.start_headers(page)
     if cursor is not None:
         headers.append((b"stream-cursor", cursor.encode()))
+    status = 200
     if from_now:
         headers.append((b"cache-control", caching.NO_STORE))
     else:
         tag = caching.etag(page, coding)
         cache_control = caching.cache_control(page, request, wall_ms, cache_all_pages=cache_all_pages)
         headers += [(b"etag", tag), (b"cache-control", cache_control)]
-        if request.is_private:
-            headers.append(caching.VARY_BY_USER)
         if caching.matches(request.if_none_match, tag):
-            return Response(304, headers)
-    headers.append((b"content-type", page.content_type.encode()))
-    return Response(200, headers)
+            status = 304
+    if status == 200:
+        headers.append((b"content-type", page.content_type.encode()))
+    if vary := caching.VARY[request.is_private and not from_now, is_negotiated]:
+        headers.append((b"vary", vary))
+    return Response(status, headers)
 
 
 def content(page: Page) -> bytes:

@@ -20,6 +20,7 @@ from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
 from durable_streams_cluster.common.single_flight import retrieve_exception
+from durable_streams_cluster.http_api.caching import add_vary
 from durable_streams_cluster.http_api.cors import restrict_origin
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.headers import COMMON
@@ -305,16 +306,14 @@ class Exchange(msgspec.Struct, eq=False):
         common = b""
         if headers and headers[0] is _COMMON_FIRST:  # The list starts with the preserialized ``COMMON`` headers.
             common, headers = self._common_headers(), headers[_COMMON_COUNT:]
+        if _VARY_BY_ORIGIN in common:
+            common = common.replace(_VARY_BY_ORIGIN, b"")
+            add_vary(headers, b"origin")
         closing = False
-        header_lines = b""
         for name, value in headers:
-            if name == b"vary" and _VARY_BY_ORIGIN in common:  # Send one line, as ``caching.add_vary`` does.
-                common = common.replace(_VARY_BY_ORIGIN, b"")
-                header_lines += b"vary: %s, origin\r\n" % value
-                continue
-            header_lines += b"%s: %s\r\n" % (name, value)
             if name in _FRAMING:
                 closing |= self._apply_framing_header(name, value)
+        header_lines = b"\r\n".join([*map(b": ".join, headers), b""])
         # One pass over the head finds any control character other than our CRLFs (header injection).
         if len(header_lines) - len(header_lines.translate(None, _CONTROLS)) != 2 * len(headers):
             raise RuntimeError("control character in a response header")

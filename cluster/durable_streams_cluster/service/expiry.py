@@ -191,11 +191,13 @@ class ExpiryManager:
         The result is available if this node is the only voter and the stream has no deadline. Raises the same errors
         as ``lookup``.
         """
-        if not self._group.is_sole_voter or self._has_deadline(path):
+        if not self._group.is_sole_voter:
             return None
         self.require_leadership()
         result = self.lookup_local(path)
-        return None if not isinstance(result, tuple) and self._view.intent(path) is not None else result
+        if isinstance(result, tuple):
+            return result if result[1].ttl_s is None and result[1].expires_at_ms is None else None
+        return None if self._has_deadline(path) or self._view.intent(path) is not None else result
 
     @property
     def _leadership(self) -> tuple[Term, NodeId | None]:
