@@ -160,7 +160,7 @@ def measure(name: str, entry: Server, processes: Sequence[CountedProcess]) -> in
     """Return the median instructions per request. The last process is the one that receives the requests."""
     workload = WORKLOADS[name]
     # Timers fire by the clock, which Callgrind does not slow down, so their share would depend on the machine.
-    idle_count, idle_s = count(processes, lambda: time.sleep(2))
+    idle_count, idle_s = count(processes, lambda: time.sleep(5))
     with contextlib.ExitStack() as stack:
         run = prepare(stack, name, entry, processes[-1].process.pid)
         run()  # The interpreter specializes its bytecode, and caches fill.
