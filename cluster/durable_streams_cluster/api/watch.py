@@ -136,7 +136,7 @@ class NotificationQueue:
 
     def deliver(self) -> None:
         """Deliver the first slice of notifications now, and the rest in later iterations of the event loop."""
-        if not self._is_scheduled:
+        if self._queued and not self._is_scheduled:
             self._deliver_slice()
 
     def deliver_soon(self) -> None:

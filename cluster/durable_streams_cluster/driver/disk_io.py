@@ -5,7 +5,6 @@ runs health checks and reclaims space.
 """
 
 import asyncio
-import contextlib
 import queue
 import threading
 from collections.abc import Callable
@@ -104,8 +103,10 @@ class Disk:
             work()
         except BaseException as error:
             failure = error
-        with contextlib.suppress(RuntimeError):  # The loop is closed: ``close`` timed out.
+        try:
             self._loop.call_soon_threadsafe(done, failure)
+        except RuntimeError:
+            return  # The loop is closed: ``close`` timed out.
 
 
 class SyncScheduler:

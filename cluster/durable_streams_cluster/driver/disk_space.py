@@ -70,7 +70,7 @@ class DiskSpace:
     def record_write(self, size: int) -> None:
         """Record that ``size`` bytes were written."""
         self._written_bytes += size
-        self._update_fast_path()
+        self._fast_path_bytes -= size  # Conservative: a byte takes up to three on disk, and the limit is a third.
 
     def begin_measurement(self) -> None:
         """Mark the start of a measurement, which will account for all bytes written so far."""
@@ -101,7 +101,11 @@ class DiskSpace:
                 )
             else:
                 _log.info("free disk space recovered; accepting appends", extra={"fields": fields})
-        self._update_fast_path()
+        # Assume the worst case of three bytes on disk per incoming byte.
+        excess_bytes = max(0, space.memtable_bytes + self._written_bytes - space.memtable_allowance_bytes)
+        self._fast_path_bytes = (
+            -1 if rejects_writes else (self.free_bytes - space.reserve_bytes - 2 * excess_bytes) // 3
+        )
         self._is_healthy = self.free_bytes >= space.reserve_bytes * 5 // 4 + (
             0 if self._is_healthy else space.reserve_bytes // 8
         )
@@ -143,17 +147,6 @@ class DiskSpace:
         )
         return self.free_bytes - incoming_bytes - 2 * excess_bytes >= (
             self._measured.reserve_bytes if persistent else self._measured.reserve_bytes // 2
-        )
-
-    def _update_fast_path(self) -> None:
-        """Recompute the fast-path limit, assuming the worst case of three bytes on disk per incoming byte."""
-        if self._measured is None:
-            return
-        excess_bytes = max(
-            0, self._measured.memtable_bytes + self._written_bytes - self._measured.memtable_allowance_bytes
-        )
-        self._fast_path_bytes = (
-            -1 if self.rejects_writes else (self.free_bytes - self._measured.reserve_bytes - 2 * excess_bytes) // 3
         )
 
     def pressure(self, incoming_bytes: int = 0) -> DiskPressure:

@@ -264,7 +264,7 @@ class Driver:
                 free_bytes=max(0, self.space.free_bytes),
                 size_bytes=self.space.size_bytes,
                 rejects_writes=self.space.rejects_writes,
-                pressure=core.disk_pressure,
+                pressure=self.space.pressure() if replica.is_leader else core.disk_pressure,
                 summary=str(self.space),
             ),
             is_quorum_low_on_disk=core.is_quorum_low_on_disk,

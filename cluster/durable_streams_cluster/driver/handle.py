@@ -184,8 +184,7 @@ class GroupHandle:
 
     def has_clock_skew(self) -> bool:
         """Return whether the other voters' wall clocks contradict this node's."""
-        core = self._replica.core
-        return core.clock_skew.is_untrusted(core.membership.voters, *self._clock.now())
+        return self._replica.is_wall_clock_untrusted(self._clock.now())
 
     @property
     def has_failed(self) -> bool:

@@ -65,7 +65,7 @@ class DriverCollector:
             inflight_bytes=driver.admission.inflight_bytes,
             proposals_pending=driver.admission.pending_writes,
             clock_untrusted=driver.clock.wall.is_untrusted
-            or (replica.is_leader and core.clock_skew.is_untrusted(core.membership.voters, *driver.clock.now())),
+            or (replica.is_leader and replica.is_wall_clock_untrusted(driver.clock.now())),
             follower_disk_full=not replica.is_leader and core.disk_pressure is DiskPressure.FULL,
         )
         proposals_help = "Writes that this node proposed to its own shard, including routed and internal ones."
@@ -91,7 +91,7 @@ class DriverCollector:
     def _raft(self) -> Iterator[Metric]:
         replica = self._driver.replica
         core, log = replica.core, replica.core.log
-        yield gauge("raft_is_leader", "1 while this node is the leader.", core.role is Role.LEADER)
+        yield gauge("raft_is_leader", "1 while this node is the leader.", core.is_leader)
         yield gauge("raft_has_leader", "1 while this node has a leader.", core.leader is not None)
         yield gauge("raft_is_voter", "1 while this node is a voter.", replica.identity.node in core.membership.voters)
         yield gauge("raft_voters", "Number of voters.", len(core.membership.voters))

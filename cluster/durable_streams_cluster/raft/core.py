@@ -5,14 +5,13 @@ Role-specific behavior is in ``follower``, ``election`` and ``leader``. This mod
 """
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import election, follower, leader
 from durable_streams_cluster.raft import membership as members
-from durable_streams_cluster.raft.clock_skew import ClockSkewDetector
 from durable_streams_cluster.raft.log import LogReader, RaftLog
 from durable_streams_cluster.raft.membership import ConfChangeRejection, Membership, ReplicaId
 from durable_streams_cluster.raft.messages import (
@@ -38,7 +37,7 @@ from durable_streams_cluster.raft.progress import ProgressState
 from durable_streams_cluster.raft.read_index import ReadContext
 from durable_streams_cluster.raft.ready import Ready
 from durable_streams_cluster.raft.rollback_detection import RollbackDetector
-from durable_streams_cluster.raft.state import RaftConfig, RaftState, Role
+from durable_streams_cluster.raft.state import LEADER, RaftConfig, RaftState, Role
 from durable_streams_cluster.raft.status import FollowerStatus, Status
 
 FEATURE_LEVEL = 1
@@ -86,6 +85,8 @@ class RaftCore:
         config = config or RaftConfig()
         self.log = RaftLog(reader, applied, config.cache_bytes)
         self._state = RaftState(replica_id, membership, hard_state, self.log, config, random)
+        self.clock_skew = self._state.clock_skew
+        """The clock skew detector. The caller feeds it this node's clock readings."""
         self.feature_level = FEATURE_LEVEL
         """The feature level that this node records in the entries it proposes."""
         self.rollback_detector = RollbackDetector()
@@ -105,6 +106,11 @@ class RaftCore:
         return self._state.role
 
     @property
+    def is_leader(self) -> bool:
+        """Whether this node is the leader."""
+        return self._state.role is LEADER
+
+    @property
     def node(self) -> NodeId:
         """This node's ID."""
         return self._state.node
@@ -122,12 +128,12 @@ class RaftCore:
     @property
     def may_propose(self) -> bool:
         """Whether this node is the leader and no leadership transfer is in progress."""
-        return self._state.role is Role.LEADER and self._state.transferee is None
+        return self._state.role is LEADER and self._state.transferee is None
 
     @property
     def was_leadership_transferred(self) -> bool:
         """Whether this node leads because the previous leader transferred leadership to it."""
-        return self._state.role is Role.LEADER and self._state.campaigned_for_transfer
+        return self._state.role is LEADER and self._state.campaigned_for_transfer
 
     @property
     def disk_pressure(self) -> DiskPressure:
@@ -138,11 +144,6 @@ class RaftCore:
     def is_quorum_low_on_disk(self) -> bool:
         """Whether too few voters have free disk space to form a quorum. Always False unless this node is the leader."""
         return leader.is_quorum_low_on_disk(self._state)
-
-    @property
-    def clock_skew(self) -> ClockSkewDetector:
-        """The clock skew detector. The caller feeds it this node's clock readings."""
-        return self._state.clock_skew
 
     @property
     def has_uncommitted(self) -> bool:
@@ -161,7 +162,7 @@ class RaftCore:
 
     def is_up_to_date_at(self, applied: Index) -> bool:
         """Return whether this node is the leader and ``applied`` includes all entries committed in earlier terms."""
-        return self._state.role is Role.LEADER and applied >= self._state.term_start_index
+        return self._state.role is LEADER and applied >= self._state.term_start_index
 
     def status(self) -> Status:
         """Return a snapshot of the current state."""
@@ -225,7 +226,7 @@ class RaftCore:
         """Advance the logical clock by one tick. Nothing is retransmitted to the peers in ``transferring``."""
         self._ticks += 1
         state = self._state
-        if state.role is Role.LEADER:
+        if state.role is LEADER:
             if not state.is_sole_voter and self._is_disk_stalled():
                 leader.step_down(state, "disk write stalled")
                 return
@@ -250,7 +251,7 @@ class RaftCore:
         # or has been removed (thesis 4.1).
         state = self._state
         term = state.term
-        is_current_leader = state.role is Role.LEADER and message.term == term
+        is_current_leader = state.role is LEADER and message.term == term
         acks_current_term = (
             is_current_leader and isinstance(message, AppendReply) and message.match >= state.term_start_index
         )
@@ -263,11 +264,11 @@ class RaftCore:
         match message:
             case AppendEntries():
                 follower.on_append(state, sender, message)
-            case AppendReply() if state.role is Role.LEADER:
+            case AppendReply() if state.role is LEADER:
                 leader.on_append_reply(state, sender, message)
             case Heartbeat():
                 follower.on_heartbeat(state, sender, message)
-            case HeartbeatReply() if state.role is Role.LEADER:
+            case HeartbeatReply() if state.role is LEADER:
                 leader.on_heartbeat_reply(state, sender, message)
             case RequestVote():
                 election.on_request_vote(state, sender, message)
@@ -326,7 +327,7 @@ class RaftCore:
         majorities of those memberships need not overlap.
         """
         state = self._state
-        if state.role is not Role.LEADER:
+        if state.role is not LEADER:
             return ConfChangeRejection.NOT_LEADER
         if state.transferee is not None:
             return ConfChangeRejection.TRANSFER_IN_PROGRESS
@@ -348,14 +349,14 @@ class RaftCore:
         return entry_id
 
     def _append(self, kind: EntryKind, data: bytes, cluster_ms: int, wall_ms: int) -> EntryId:
-        unsealed = Entry(self.term, Index(self.log.last + 1), kind, self.feature_level, cluster_ms, wall_ms, data)
-        crc = entry_crc(unsealed)
-        self.log.append(Entry(unsealed.term, unsealed.index, kind, self.feature_level, cluster_ms, wall_ms, data, crc))
-        return EntryId(unsealed.term, unsealed.index)
+        term, index = self._state.hard_state.term, Index(self.log.last + 1)
+        unsealed = Entry(term, index, kind, self.feature_level, cluster_ms, wall_ms, data)
+        self.log.append(Entry(term, index, kind, self.feature_level, cluster_ms, wall_ms, data, entry_crc(unsealed)))
+        return EntryId(term, index)
 
     def read_index(self, context: ReadContext) -> None:
         """Request a read index for a linearizable read. The result appears in ``Ready.reads`` or ``failed_reads``."""
-        if self._state.role is Role.LEADER:
+        if self._state.role is LEADER:
             self._state.reads.add(context)
         else:
             self._state.failed_reads.append(context)
@@ -394,8 +395,11 @@ class RaftCore:
     def ready(self) -> Ready | None:
         """Return the work that the caller must do now, or None if there is none."""
         state = self._state
-        if state.role is Role.LEADER:
-            leader.start_read_index_round(state)
+        reads: Sequence[tuple[ReadContext, Index]] = ()
+        if state.role is LEADER:
+            if state.reads.has_pending:
+                leader.start_read_index_round(state)
+                reads = state.reads.take_confirmed(state.node, state.voters)
             leader.send_entries(state)
         hard_state = state.hard_state if state.hard_state != self._submitted_hard_state else None
         entries = self.log.take_unstable(self._ready_seq + 1)
@@ -404,7 +408,6 @@ class RaftCore:
             self._ready_seq += 1
             self._submitted_hard_state = state.hard_state
             self._pending_writes.append(_PendingWrite(self._ready_seq, state.hard_state, self._ticks))
-        reads = state.reads.take_confirmed(state.node, state.voters) if state.role is Role.LEADER else []
         committed = self.log.take_committed(state.config.max_apply_bytes)
         now, later = state.send_now, state.send_once_durable
         if not self._pending_writes:
@@ -444,7 +447,7 @@ class RaftCore:
         state = self._state
         if state.role is Role.CANDIDATE and self._durable_hard_state == state.hard_state:
             election.on_vote_persisted(state)
-        if state.role is Role.LEADER:
+        if state.role is LEADER:
             leader.advance_commit(state)
 
     def applied(self, index: Index) -> None:
@@ -464,12 +467,7 @@ class RaftCore:
             return True
         if log.submitted < log.last or self._snapshot is not None or state.hard_state != self._submitted_hard_state:
             return True
-        return state.role is Role.LEADER and leader.may_send(state)
-
-    @property
-    def has_more_committed(self) -> bool:
-        """Whether committed entries remain for another ``Ready``, even without new input."""
-        return self.log.has_entries_to_apply
+        return state.role is LEADER and leader.may_send(state)
 
     def _is_disk_stalled(self) -> bool:
         """Return whether the oldest pending write has exceeded the stall timeout, so that a leader must step down."""

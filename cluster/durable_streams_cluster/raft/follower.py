@@ -13,12 +13,12 @@ from durable_streams_cluster.raft.messages import (
     consumes_disk_space,
 )
 from durable_streams_cluster.raft.ready import LogTruncated
-from durable_streams_cluster.raft.state import RaftState, Role
+from durable_streams_cluster.raft.state import LEADER, RaftState, Role
 
 
 def accept_leader(state: RaftState, leader: NodeId) -> None:
     """Accept ``leader`` as the leader of the current term, and reset the election timer."""
-    assert state.role is not Role.LEADER, f"two leaders in term {state.term}: {state.node} and {leader}"
+    assert state.role is not LEADER, f"two leaders in term {state.term}: {state.node} and {leader}"
     if state.role is not Role.FOLLOWER:
         state.become_follower(state.term, leader, "")
     state.set_leader(leader)

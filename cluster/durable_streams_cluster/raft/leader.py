@@ -22,12 +22,12 @@ from durable_streams_cluster.raft.messages import (
 )
 from durable_streams_cluster.raft.progress import Progress, ProgressState
 from durable_streams_cluster.raft.ready import BecameLeader, SnapshotNeeded
-from durable_streams_cluster.raft.state import RaftState, Role
+from durable_streams_cluster.raft.state import LEADER, RaftState
 
 
 def become_leader(state: RaftState) -> None:
     """Become the leader. Every follower starts in the probe state, because its log is unknown."""
-    state.role = Role.LEADER
+    state.role = LEADER
     state.election_elapsed = state.heartbeat_elapsed = 0
     state.transferee = None
     state.term_start_index = Index(state.log.last + 1)
@@ -245,7 +245,7 @@ def transfer_leadership(state: RaftState, transferee: NodeId) -> None:
 
     Proposals are not allowed meanwhile. The transfer is aborted after an election timeout.
     """
-    assert state.role is Role.LEADER
+    assert state.role is LEADER
     assert transferee in state.progress
     assert transferee in state.voters, "cannot transfer leadership to a learner"
     state.transferee = transferee

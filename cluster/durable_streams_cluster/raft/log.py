@@ -234,11 +234,12 @@ class RaftLog:
 
     def take_unstable(self, ready_seq: int) -> tuple[Entry, ...]:
         """Return the entries that still have to be written, and record them as part of Ready ``ready_seq``."""
+        if self.submitted == self.last and self._overwrite_from is None:
+            return ()
         entries = self._slice(self.submitted, self.last)
-        if entries or self._overwrite_from is not None:
-            overwrite_from = self._overwrite_from if self._overwrite_from is not None else Index(self.last + 1)
-            self._pending_writes.append((ready_seq, overwrite_from, self.last))
-            self._overwrite_from = None
+        overwrite_from = self._overwrite_from if self._overwrite_from is not None else Index(self.last + 1)
+        self._pending_writes.append((ready_seq, overwrite_from, self.last))
+        self._overwrite_from = None
         self.submitted = self.last
         return entries
 

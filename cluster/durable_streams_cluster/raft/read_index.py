@@ -29,6 +29,11 @@ class ReadIndexQueue:
         self._rounds: deque[tuple[int, Index, list[ReadContext]]] = deque()
         self._acked_rounds: dict[NodeId, int] = {}
 
+    @property
+    def has_pending(self) -> bool:
+        """Whether any read is queued or waits for its round to be confirmed."""
+        return bool(self._queued or self._rounds)
+
     def add(self, context: ReadContext) -> None:
         """Queue a read for the next round."""
         self._queued.append(context)

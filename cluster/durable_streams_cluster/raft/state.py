@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from enum import Enum
+from typing import Final
 
 import msgspec
 
@@ -23,6 +24,10 @@ class Role(Enum):
     PRE_CANDIDATE = "pre-candidate"
     CANDIDATE = "candidate"
     LEADER = "leader"
+
+
+LEADER: Final = Role.LEADER
+"""Every step compares the role several times, and CPython 3.11 is slow to look up an enum member."""
 
 
 class RaftConfig(msgspec.Struct, frozen=True):
@@ -66,8 +71,12 @@ class RaftState:
     ) -> None:
         self.node, self._instance_id = replica_id
         self.memberships = MembershipHistory(membership)
+        self.membership: Membership
+        """The effective membership."""
         self.voters: tuple[NodeId, ...]
         """The voters of the effective membership."""
+        self.is_sole_voter: bool
+        """Whether this node is the only voter."""
         self.peers: tuple[NodeId, ...]
         """All other members, including learners."""
         self.hard_state = hard_state
@@ -115,11 +124,6 @@ class RaftState:
         return self.hard_state.term
 
     @property
-    def membership(self) -> Membership:
-        """The effective membership."""
-        return self.memberships.latest
-
-    @property
     def other_voters(self) -> tuple[NodeId, ...]:
         """The voters other than this node."""
         return tuple(voter for voter in self.voters if voter != self.node)
@@ -133,11 +137,6 @@ class RaftState:
         """
         return self._is_voter_in(self.membership) or self._is_voter_in(self.memberships.at(self.log.committed))
 
-    @property
-    def is_sole_voter(self) -> bool:
-        """Whether this node is the only voter."""
-        return self.voters == (self.node,) and self._is_voter_in(self.membership)
-
     def _is_voter_in(self, membership: Membership) -> bool:
         """Return whether the membership has a voter with this node's name and instance ID.
 
@@ -150,7 +149,7 @@ class RaftState:
     @property
     def has_active_leader(self) -> bool:
         """Whether this node is the leader, or had contact with one within the minimum election timeout."""
-        if self.leader is None or self.role is Role.LEADER:
+        if self.leader is None or self.role is LEADER:
             return self.leader is not None
         return self.election_elapsed < self.config.election_ticks and not self.is_leader_suspected
 
@@ -213,12 +212,13 @@ class RaftState:
         return self.memberships.latest_index > before
 
     def _cache_members(self) -> None:
-        self._cached_membership = self.membership
+        self.membership = self.memberships.latest
         self.voters = self.membership.voters
+        self.is_sole_voter = self.voters == (self.node,) and self._is_voter_in(self.membership)
         self.peers = tuple(node for node in self.membership.nodes if node != self.node)
 
     def _on_membership_changed(self) -> None:
-        if self.membership != self._cached_membership:
+        if self.memberships.latest != self.membership:
             self._cache_members()
             self.events.append(MembershipChanged(self.membership))
 
@@ -227,7 +227,7 @@ class RaftState:
     def become_follower(self, term: Term, leader: NodeId | None, reason: str) -> None:
         """Become a follower in ``term``. ``reason`` is reported if this node steps down as leader."""
         assert term >= self.term
-        if self.role is Role.LEADER:
+        if self.role is LEADER:
             self.events.append(SteppedDown(self.term, reason))
             self.failed_reads += self.reads.drain()
             self.progress = {}

@@ -3,10 +3,10 @@
 See docs/design/time.md#cluster-time.
 """
 
-from typing import NamedTuple
+import msgspec
 
 
-class Now(NamedTuple):
+class Now(msgspec.Struct, frozen=True, gc=False):
     """Readings of the node's clocks at the start of a step, in milliseconds (``common.clock.Clock``)."""
 
     monotonic_ms: int

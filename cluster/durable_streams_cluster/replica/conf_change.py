@@ -25,7 +25,6 @@ from durable_streams_cluster.raft import (
     Promote,
     RaftCore,
     Remove,
-    Role,
     apply_change,
 )
 from durable_streams_cluster.raft.progress import ProgressState
@@ -106,7 +105,7 @@ class ConfChangeQueue:
 
     def submit(self, request: ConfChangeRequest, token: ResultCallback) -> None:
         """Queue a request. Its result will appear in ``completions`` with this token."""
-        if self._core.role is not Role.LEADER:
+        if not self._core.is_leader:
             self.completions.append(ConfChangeCompletion(token, ConfChangeRejection.NOT_LEADER))
         elif len(self._requests) >= MAX_QUEUED_REQUESTS:
             self.completions.append(ConfChangeCompletion(token, ConfChangeRejection.IN_FLIGHT))
@@ -115,7 +114,7 @@ class ConfChangeQueue:
 
     def tick(self) -> None:
         """Update the catch-up progress of the learners by one tick."""
-        if self._core.role is not Role.LEADER:
+        if not self._core.is_leader:
             self.reset()
             return
         self._is_deferred = False

@@ -1,7 +1,7 @@
 """Exchange of state hashes (``state_hash``) between replicas, to detect divergence."""
 
 from durable_streams_cluster.common.ids import NodeId
-from durable_streams_cluster.raft import RaftCore, Role
+from durable_streams_cluster.raft import RaftCore
 from durable_streams_cluster.replica.effects import Effects
 from durable_streams_cluster.replica.messages import Envelope, StateHash
 from durable_streams_cluster.replica.proposals import W
@@ -23,10 +23,8 @@ class ConsistencyChecker:
 
     def check(self, hashes: StateHasher, effects: Effects[W]) -> None:
         """Compare and broadcast new hashes. Raises ``CorruptData`` if a majority disagrees with this node."""
-        if not hashes.has_pending:
-            return
         core, members = self._core, self._core.membership
-        for window_hash in hashes.compare(members.voters, is_leader=core.role is Role.LEADER):
+        for window_hash in hashes.compare(members.voters, is_leader=core.is_leader):
             message = StateHash(self._build, window_hash)
             effects.outbox += [Envelope(node, message) for node in members.nodes if node != core.node]
         if hashes.mismatches:

@@ -6,7 +6,7 @@ from typing import Generic
 
 from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES, URGENT_HEADROOM
-from durable_streams_cluster.raft import EntryKind, RaftCore, Role
+from durable_streams_cluster.raft import EntryKind, RaftCore
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, FeatureLevels
 from durable_streams_cluster.replica.forwarding import ForwardSequencer, reject_as_non_leader
@@ -67,7 +67,7 @@ class Proposer(Generic[W]):
         Writes are also queued during a leadership transfer. If they were rejected and the transfer then failed, writes
         sent after them would overtake them.
         """
-        if self._core.role is not Role.LEADER or forward.term != self._core.term:
+        if not self._core.is_leader or forward.term != self._core.term:
             return [reject_as_non_leader(forward)]
         return self._sequencer.accept(forward, partial(self._admit, policy))
 
@@ -84,13 +84,18 @@ class Proposer(Generic[W]):
         self._unapplied_bytes += size
         return None
 
-    def begin_step(self, now: Now, *, record_time: bool) -> None:
-        """Start a leader's step, before any other proposal. ``record_time`` appends an entry with only the time."""
+    def begin_step(self, now: Now, *, record_time: bool) -> int:
+        """Start a leader's step, before any other proposal, and return the cluster time of the step.
+
+        ``record_time`` appends an entry with only the time.
+        """
         if self._term != self._core.term:
             self._begin_term(now)
-        self._core.advance_cluster_time(self._time.at(now))
+        cluster_ms = self._time.at(now)
+        self._core.advance_cluster_time(cluster_ms)
         if record_time:
-            self._core.propose(EntryKind.NOOP, b"", self._time.at(now), now.wall_ms)
+            self._core.propose(EntryKind.NOOP, b"", cluster_ms, now.wall_ms)
+        return cluster_ms
 
     def _begin_term(self, now: Now) -> None:
         """Restart the cluster clock, and append the no-op that commits the entries of earlier terms.
@@ -110,7 +115,7 @@ class Proposer(Generic[W]):
 
     def update_feature_level(self, cluster_ms: int) -> None:
         """Raise the level of new entries once all members support it. Call this periodically."""
-        if self._core.role is Role.LEADER:
+        if self._core.is_leader:
             peers = [node for node in self._core.membership.nodes if node != self._core.node]
             self._levels.maybe_raise(peers, cluster_ms)
             self._core.feature_level = self._levels.active
@@ -151,9 +156,11 @@ class Proposer(Generic[W]):
         if delay_ms is not None:
             return delay_ms
         self._appended_ms = now.monotonic_ms
-        while local.has_unsent and not self._is_full:
+        while local.has_unsent:
+            if self._is_full:
+                self._is_throttled = True
+                break
             self._append_batch([pending.proposal for pending in local.take(MAX_ENTRY_BYTES)], now, prepare)
-        self._is_throttled = local.has_unsent
         while self._forwarded:
             batch: list[Proposal] = []
             batch_bytes = 0
@@ -184,17 +191,17 @@ class Proposer(Generic[W]):
                 expiries = commands[:-1]
                 new_expensive_count = len(expiries) + is_expensive_to_apply(command)
                 if expensive_count + new_expensive_count > MAX_EXPENSIVE_COMMANDS_PER_ENTRY:
-                    self._append_entry(prepared, now)
+                    self._append_entry(prepared, cluster_ms, now)
                     prepared, expensive_count = [], 0
                 expensive_count += new_expensive_count
                 prepared += [Proposal(_NO_ORIGIN, expiry) for expiry in expiries]
             prepared.append(proposal if command is proposal.command else Proposal(proposal.origin, command))
         if prepared:
-            self._append_entry(prepared, now)
+            self._append_entry(prepared, cluster_ms, now)
 
-    def _append_entry(self, proposals: list[Proposal], now: Now) -> None:
+    def _append_entry(self, proposals: list[Proposal], cluster_ms: int, now: Now) -> None:
         data = encode_proposals(proposals)
-        entry = self._core.propose(EntryKind.COMMANDS, data, self._time.at(now), now.wall_ms)
+        entry = self._core.propose(EntryKind.COMMANDS, data, cluster_ms, now.wall_ms)
         self._unapplied.append((entry.index, len(data)))
         self._unapplied_bytes += len(data)
 

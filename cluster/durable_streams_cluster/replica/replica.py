@@ -18,7 +18,6 @@ from durable_streams_cluster.raft import (
     ReadContext,
     Ready,
     ReplicaId,
-    Role,
     SnapshotMeta,
     StartupState,
     SteppedDown,
@@ -120,14 +119,14 @@ class Replica(Generic[W, R]):
         """The newest entry whose effects readers can see."""
         self._deferred: tuple[Entry, ...] = ()
         """Entries committed in the step that installed a snapshot. They are applied once that batch is written."""
-        self._configure_hashing()
+        self._on_membership_changed()
 
     # State
 
     @property
     def is_leader(self) -> bool:
         """Whether this node is the leader."""
-        return self.core.role is Role.LEADER
+        return self.core.is_leader
 
     @property
     def is_active_leader(self) -> bool:
@@ -158,6 +157,10 @@ class Replica(Generic[W, R]):
     def queued_messages(self) -> int:
         """The number of peer messages that wait for the next step."""
         return len(self._inbox)
+
+    def is_wall_clock_untrusted(self, now: Now) -> bool:
+        """Return whether the other voters' wall clocks contradict this node's."""
+        return self.core.clock_skew.is_untrusted(self.core.membership.voters, now.monotonic_ms, now.wall_ms)
 
     def is_replicating_with(self, peers: Collection[NodeId]) -> bool:
         """Return whether this node's writes depend on log entries that travel to or from one of ``peers``.
@@ -286,18 +289,17 @@ class Replica(Generic[W, R]):
         """
         core = self.core
         effects: Effects[W] = Effects(WriteBatch())
-        core.clock_skew.record_local(now.monotonic_ms, now.wall_ms)
-        deferred, self._deferred = self._deferred, ()
-        self._apply(effects, deferred)
-        snapshot = None if deferred else self._snapshots.take_complete()
-        if snapshot is not None:
+        deferred, snapshot = self._deferred, self._snapshots.complete
+        if deferred:
+            self._deferred, snapshot = (), None
+            self._apply(effects, deferred)
+        elif snapshot is not None:
+            self._snapshots.complete = None
             meta = SnapshotMeta(snapshot.last, snapshot.membership or self.identity.initial_membership)
             core.step(snapshot.sender, InstallSnapshot(snapshot.term, meta))
-        core.set_disk_pressure(self._follower_admission.begin_step(core.term, admission))
-        for sender, message in self._inbox:
-            self._receive(effects, sender, message, admission)
-        self._inbox.clear()
-        term, leader, is_leader = core.term, core.leader, core.role is Role.LEADER
+        if self._inbox:
+            self._receive_all(effects, now, admission)
+        term, leader, is_leader = core.term, core.leader, core.is_leader
         self._snapshots.receiver.set_term(term)
         self._forwarder.set_leader(term, leader)
         if not is_leader:
@@ -312,12 +314,14 @@ class Replica(Generic[W, R]):
             self._install(effects, ready, snapshot, now)
         if ready is not None:
             self._handle_ready(effects, ready, can_apply=not deferred)
-        self._consistency.check(self._applier.hashes, effects)
-        effects.conf_changes, self.conf_changes.completions = self.conf_changes.completions, []
+        if self._applier.hashes.has_pending:
+            self._consistency.check(self._applier.hashes, effects)
+        if self.conf_changes.completions:
+            effects.conf_changes, self.conf_changes.completions = self.conf_changes.completions, []
         effects.outbox += self._gate.take_released()
-        self._snapshots.advance(effects)
+        has_snapshot_work = self._snapshots.advance(effects)
         can_send = self.proposer.has_more if is_leader else leader is not None and self._forwarder.has_more
-        has_more = core.has_more_committed or self.conf_changes.has_more or self._snapshots.has_more
+        has_more = core.log.has_entries_to_apply or self.conf_changes.has_more or has_snapshot_work
         effects.has_more = has_more or can_send or bool(self._deferred)
         return effects
 
@@ -342,6 +346,14 @@ class Replica(Generic[W, R]):
         if urgent := self.core.take_urgent_messages():
             messages += _to_envelopes(urgent)
         return messages
+
+    def _receive_all(self, effects: Effects[W], now: Now, admission: AdmissionPolicy) -> None:
+        """Process the peers' messages. The replies report this node's wall time and disk pressure."""
+        self.core.clock_skew.record_local(now.monotonic_ms, now.wall_ms)
+        self.core.set_disk_pressure(self._follower_admission.begin_step(self.core.term, admission))
+        for sender, message in self._inbox:
+            self._receive(effects, sender, message, admission)
+        self._inbox.clear()
 
     def _receive(self, effects: Effects[W], sender: NodeId, message: PeerMessage, admission: AdmissionPolicy) -> None:
         match message:
@@ -378,9 +390,9 @@ class Replica(Generic[W, R]):
                 self.core.step(sender, message)
 
     def _step_leader(self, effects: Effects[W], now: Now, prepare: Prepare, *, syncing: bool) -> None:
-        self.proposer.begin_step(now, record_time=self._must_record_time)
+        cluster_ms = self.proposer.begin_step(now, record_time=self._must_record_time)
         self._must_record_time = False
-        self.conf_changes.step(self.time.at(now), now)
+        self.conf_changes.step(cluster_ms, now)
         for request_id, _ in self._barriers.start_requests():
             self.core.read_index(ReadContext(None, request_id))
         effects.batch_delay_ms = self.proposer.append(now, prepare, syncing=syncing)
@@ -398,9 +410,9 @@ class Replica(Generic[W, R]):
         if snapshot.applied.feature_level > self.levels.applied:
             self.levels.applied = snapshot.applied.feature_level
             effects.events.append(FeatureLevelApplied(snapshot.applied.feature_level))
-        self._configure_hashing()
         self.time.reset(max(self.time.at(now), snapshot.applied.cluster_ms), now)
         self._retention = LogRetention([])
+        self._on_membership_changed()
         self._deferred = ready.committed
         effects.unknown += [pending.token for pending in self._proposals.on_snapshot(self._applier.sessions)]
         effects.state_replaced = True
@@ -410,17 +422,17 @@ class Replica(Generic[W, R]):
         self._gate.hold(ready.ready_seq, [ack])
 
     def _handle_ready(self, effects: Effects[W], ready: Ready, *, can_apply: bool) -> None:
-        self.log.stage(effects.batch, ready)
+        if ready.must_sync:
+            self.log.stage(effects.batch, ready)
+            effects.must_sync = True
+            effects.ready_seq = ready.ready_seq
         for event in ready.events:
             effects.events.append(event)
             self._snapshots.on_event(event)
             if isinstance(event, SteppedDown):
                 self.proposer.reset()
             elif isinstance(event, MembershipChanged):
-                self._configure_hashing()
-        if ready.must_sync:
-            effects.must_sync = True
-            effects.ready_seq = ready.ready_seq
+                self._on_membership_changed()
         if ready.send_now:
             effects.outbox += _to_envelopes(ready.send_now)
         if ready.send_once_durable:
@@ -432,19 +444,15 @@ class Replica(Generic[W, R]):
         if not can_apply:
             # Deleting a stream that the deferred entries created would leave some of its keys in this batch.
             self.core.requeue_unapplied()
-        elif ready.snapshot is None:
+        elif ready.committed and ready.snapshot is None:
             self._apply(effects, ready.committed)
-        if not (self.is_leader or self.core.has_more_committed):
+        if not self.core.is_leader and not self.core.log.has_entries_to_apply:
             self.conf_changes.reset()  # Only after applying: a leader may have just applied its own removal.
-        snapshots = self._snapshots
-        keep_from = self._retention.on_appended(
-            ready.entries,
-            self.core.log.applied,
-            snapshots.oldest_needed_index,
-            snapshots.sender.sent_bytes,
-            has_peers=len(self.core.membership.members) > 1,
-        )
-        if keep_from is not None:
+        if self._retention.on_appended(ready.entries):
+            snapshots = self._snapshots
+            keep_from = self._retention.compact(
+                self.core.log.applied, snapshots.oldest_needed_index(), snapshots.sender.sent_bytes
+            )
             self.log.compact(effects.batch, keep_from)
 
     def _resolve_read(self, effects: Effects[W], context: ReadContext, index: Index | None) -> None:
@@ -454,8 +462,6 @@ class Replica(Generic[W, R]):
             effects.outbox.append(Envelope(context.requester, ReadIndexResponse(context.request_id, index)))
 
     def _apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> None:
-        if not entries:
-            return
         applied_count = self._applier.apply(effects, entries)
         for entry in entries[:applied_count]:
             if entry.kind is EntryKind.MEMBERSHIP:
@@ -468,8 +474,9 @@ class Replica(Generic[W, R]):
         if applied_count < len(entries):
             self.core.requeue_unapplied()
 
-    def _configure_hashing(self) -> None:
+    def _on_membership_changed(self) -> None:
         self._applier.hashes.is_disabled = self.is_sole_member
+        self._retention.set_has_peers(has_peers=len(self.core.membership.members) > 1)
 
 
 def _to_envelopes(messages: tuple[Outgoing, ...]) -> list[Envelope]:

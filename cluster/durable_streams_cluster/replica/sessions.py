@@ -82,12 +82,12 @@ class Sessions:
 
     def take_changes(self) -> dict[int, Session | None]:
         """Return the sessions that changed since the last call. An evicted session maps to None."""
-        changed, self._changed = self._changed, set()
-        sessions = ((origin, self._sessions.get(origin)) for origin in sorted(changed))
-        return {
-            origin: Session(session.index, session.max_sequence, session.missing) if session else None
-            for origin, session in sessions
-        }
+        changes: dict[int, Session | None] = {}
+        for origin in sorted(self._changed):
+            session = self._sessions.get(origin)
+            changes[origin] = Session(session.index, session.max_sequence, session.missing) if session else None
+        self._changed.clear()
+        return changes
 
     def _evict_oldest(self) -> None:
         oldest = next(iter(self._sessions.values())).index

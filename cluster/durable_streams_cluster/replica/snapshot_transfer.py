@@ -21,19 +21,14 @@ class SnapshotTransfer:
         self.receiver = SnapshotReceiver(kv)
         self._core = core
         self._levels = levels
-        self._complete: ReceivedSnapshot | None = None
-        """A fully stored snapshot that waits to be installed."""
-
-    @property
-    def has_more(self) -> bool:
-        """Whether another step has snapshot work to do."""
-        return self._complete is not None or self.sender.has_more or self.receiver.has_more
+        self.complete: ReceivedSnapshot | None = None
+        """A fully stored snapshot that waits to be installed. The replica resets this attribute when it does."""
 
     def tick(self, transferring: Collection[NodeId]) -> None:
         """Time out stalled transfers. A completely received snapshot never times out."""
         for node in self.sender.tick(transferring):
             self._core.report_snapshot_done(node)
-        if self._complete is None:
+        if self.complete is None:
             self.receiver.tick(transferring)
 
     def on_event(self, event: Event) -> None:
@@ -58,27 +53,25 @@ class SnapshotTransfer:
         Only the leader of a term sends chunks in it, so this node need not know the leader. After a write stall, the
         queued chunks arrive before the next heartbeat.
         """
-        return chunk.term == self._core.term and self._complete is None
+        return chunk.term == self._core.term and self.complete is None
 
     def on_chunk(self, effects: Effects[W], leader: NodeId, chunk: SnapshotChunk) -> None:
         """Stage a chunk that passed ``accepts``, and acknowledge it unless it completes the snapshot."""
         result = self.receiver.on_chunk(effects.batch, leader, chunk)
         if isinstance(result, ReceivedSnapshot):
             self._levels.check(result.applied.feature_level, f"the snapshot from {leader}")
-            self._complete = result
+            self.complete = result
         elif result is not None:
             effects.outbox.append(Envelope(leader, result))
 
-    def take_complete(self) -> ReceivedSnapshot | None:
-        """Remove and return the snapshot that is ready to be installed."""
-        complete, self._complete = self._complete, None
-        return complete
-
-    def advance(self, effects: Effects[W]) -> None:
-        """Send the next chunks, and delete some keys of obsolete snapshots."""
+    def advance(self, effects: Effects[W]) -> bool:
+        """Send the next chunks, and delete some keys of obsolete snapshots. Return whether another step has work."""
+        has_more = self.receiver.sweep(effects.batch) or self.complete is not None
+        if not self.sender.transfers:
+            return has_more
         for follower, chunk in self.sender.take_chunks(self._core.term):
             effects.outbox.append(Envelope(follower, chunk))
-        self.receiver.sweep(effects.batch)
+        return has_more or self.sender.has_more
 
     def oldest_needed_index(self) -> Index | None:
         """Return the oldest log index from which a follower continues, now or after its snapshot."""

@@ -140,7 +140,7 @@ class SnapshotSender:
         self._kv = kv
         self._view = view
         self._attempts = 0
-        self._transfers: dict[NodeId, _OutgoingSnapshot] = {}
+        self.transfers: dict[NodeId, _OutgoingSnapshot] = {}
         self._budget_bytes = BYTES_PER_TICK
         """Bytes that may still be sent before the next tick."""
         self._largest_bytes = 0
@@ -149,25 +149,25 @@ class SnapshotSender:
     @property
     def pinned_index(self) -> Index | None:
         """The lowest last index of the snapshots being sent. Their receivers will need the entries after it."""
-        return min((transfer.last.index for transfer in self._transfers.values()), default=None)
+        return min((transfer.last.index for transfer in self.transfers.values()), default=None)
 
     @property
     def sent_bytes(self) -> int:
         """The most snapshot bytes sent in one transfer since this node became the leader."""
         largest_bytes = self._largest_bytes
-        for transfer in self._transfers.values():
+        for transfer in self.transfers.values():
             largest_bytes = max(largest_bytes, transfer.size)
         return largest_bytes
 
     def start(self, to: NodeId) -> None:
         """Start a new attempt to send the store's current state."""
         self._attempts += 1
-        self._transfers[to] = _OutgoingSnapshot(self._kv, self._view, self._attempts)
+        self.transfers[to] = _OutgoingSnapshot(self._kv, self._view, self._attempts)
 
     def take_chunks(self, term: Term) -> list[tuple[NodeId, SnapshotChunk]]:
         """Return the next chunk for each follower whose window and the rate limit allow one."""
         chunks: list[tuple[NodeId, SnapshotChunk]] = []
-        for to, transfer in self._transfers.items():
+        for to, transfer in self.transfers.items():
             if self._budget_bytes > 0 and (chunk := transfer.next_chunk(term)) is not None:
                 self._budget_bytes -= _chunk_size(chunk)
                 chunks.append((to, chunk))
@@ -176,13 +176,11 @@ class SnapshotSender:
     @property
     def has_more(self) -> bool:
         """Whether a chunk can be sent now."""
-        if not self._transfers or self._budget_bytes <= 0:
-            return False
-        return any(transfer.has_more for transfer in self._transfers.values())
+        return self._budget_bytes > 0 and any(transfer.has_more for transfer in self.transfers.values())
 
     def on_ack(self, follower: NodeId, ack: SnapshotChunkAck) -> SnapshotSent | None:
         """Process an acknowledgement. Return an event if it completes the transfer."""
-        transfer = self._transfers.get(follower)
+        transfer = self.transfers.get(follower)
         if transfer is None or ack.attempt != transfer.attempt or not ack.number < transfer.next_number:
             return None
         if ack.number < 0:
@@ -191,7 +189,7 @@ class SnapshotSender:
         transfer.on_ack(ack.number)
         if not transfer.is_exhausted or transfer.unacked:
             return None
-        del self._transfers[follower]
+        del self.transfers[follower]
         self._largest_bytes = max(self._largest_bytes, transfer.size)
         return SnapshotSent(follower, transfer.last, transfer.size)
 
@@ -200,7 +198,7 @@ class SnapshotSender:
         # A chunk may overdraw the budget. The debt carries over and delays the following chunks.
         self._budget_bytes = min(self._budget_bytes + BYTES_PER_TICK, BYTES_PER_TICK)
         failed = []
-        for to, transfer in list(self._transfers.items()):
+        for to, transfer in list(self.transfers.items()):
             transfer.is_paused = False
             if to in transferring:
                 continue
@@ -209,7 +207,7 @@ class SnapshotSender:
                 transfer.rewind()
             if transfer.idle_ticks >= SEND_TIMEOUT_TICKS:
                 failed.append(to)
-                del self._transfers[to]
+                del self.transfers[to]
         return failed
 
     def retain_members(self, members: Collection[NodeId]) -> None:
@@ -217,25 +215,25 @@ class SnapshotSender:
 
         A timeout is not enough: a sole member gets no ticks, so its snapshot would stay pinned in the store.
         """
-        self._transfers = {to: transfer for to, transfer in self._transfers.items() if to in members}
+        self.transfers = {to: transfer for to, transfer in self.transfers.items() if to in members}
 
     def report_unreachable(self, to: NodeId) -> None:
         """Report that chunks sent to ``to`` may be lost, or that it has reconnected. Resume at the next tick."""
-        transfer = self._transfers.get(to)
+        transfer = self.transfers.get(to)
         if transfer is None:
             return
         if 0 < transfer.acked_count < WINDOW_CHUNKS:
             # Restarting this early is cheap. It is also necessary, because a receiver that restarted does not respond
             # to chunks within the first window.
             self.start(to)
-            self._transfers[to].idle_ticks = transfer.idle_ticks
+            self.transfers[to].idle_ticks = transfer.idle_ticks
         else:
             transfer.rewind()
-        self._transfers[to].is_paused = True
+        self.transfers[to].is_paused = True
 
     def cancel_all(self) -> None:
         """Cancel all transfers and unpin their state, after stepping down or at shutdown."""
-        self._transfers.clear()
+        self.transfers.clear()
         self._largest_bytes = 0
 
 
@@ -384,21 +382,22 @@ class SnapshotReceiver:
         if not self._installs.is_gc_done:
             self._sweep = SnapshotEpochGc(self._kv)
 
-    def sweep(self, batch: WriteBatch) -> None:
-        """Delete some keys of obsolete epochs. The current epoch and the incoming one are retained."""
+    def sweep(self, batch: WriteBatch) -> bool:
+        """Delete some keys of obsolete epochs, and return whether any remain.
+
+        The current epoch and the incoming one are retained.
+        """
         staged_chunk, self._staged_chunk = self._staged_chunk, False
-        if self._sweep is None or (staged_chunk and self._incoming is None):
-            return  # This step staged a chunk of a discarded snapshot. Only the next step can see and delete it.
+        if self._sweep is None:
+            return False
+        if staged_chunk and self._incoming is None:
+            return True  # This step staged a chunk of a discarded snapshot. Only the next step can see and delete it.
         keep = {self._installs.current} | ({self._incoming.epoch} if self._incoming is not None else set())
         if self._sweep.step(batch, frozenset(keep), SWEEP_KEYS):
             self._sweep = None
             if self._incoming is None:
                 current, newest = self._installs.current, self._installs.latest
                 self._stage_installs(batch, InstallEpochs(current, newest, is_gc_done=True))
-
-    @property
-    def has_more(self) -> bool:
-        """Whether ``sweep`` has anything to do."""
         return self._sweep is not None
 
     def _stage_installs(self, batch: WriteBatch, installs: InstallEpochs) -> None:

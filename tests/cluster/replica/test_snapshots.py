@@ -172,12 +172,12 @@ def test_complete_snapshot_never_times_out() -> None:
     node = cluster.nodes["n3"]
     cluster.partitioned.clear()
     for _ in range(1000):
-        if node.replica._snapshots._complete is not None:
+        if node.replica._snapshots.complete is not None:
             break
         for member in cluster.nodes.values():
             member.replica.tick()
         cluster.run_round()
-    assert node.replica._snapshots._complete is not None
+    assert node.replica._snapshots.complete is not None
     for _ in range(SEND_TIMEOUT_TICKS):
         node.replica.tick()
     assert not node.replica._snapshots.receiver.has_more, "the snapshot should not be garbage-collected"

@@ -201,6 +201,8 @@ class ReclaimQueue:
     def marker_updates(self) -> list[MarkerUpdate]:
         """Return the marker updates to include in the next write."""
         updates = self._marker_updates
+        if not updates:
+            return []
         # Use indexing: a deque iterator fails if the reclaim thread appends concurrently.
         return [updates[index] for index in range(min(len(updates), MAX_UPDATES_PER_WRITE))]
 

@@ -226,8 +226,9 @@ class RocksKv(RocksReader):
                         deleted_ranges.append(DeletedRange(op.start, op.end, op.reclaim_bytes))
             rocks_batch.put(seq_key(seq), b"")
             rocks_batch.delete(seq_key(seq - SEQ_WINDOW))
+            encoded_seq = seq.to_bytes(8, "big")
             for handle in handles:
-                rocks_batch.put(FAMILY_SEQ_KEY, seq.to_bytes(8, "big"), handle)
+                rocks_batch.put(FAMILY_SEQ_KEY, encoded_seq, handle)
             for deleted_range in deleted_ranges:
                 rocks_batch.put(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range))
             marker_updates = self._reclaim_queue.marker_updates()
@@ -278,8 +279,8 @@ class RocksKv(RocksReader):
         # On a nearly full disk, keep the memtables small so that the next open needs little space.
         threshold_bytes = self._flush_bytes // 8 if self._disk_guard.is_low else self._flush_bytes
         # Flush deletions early only if they can be compacted. Otherwise, each flush would just add a file.
-        should_reclaim = self._disk_guard.can_compact_data and self._reclaim_queue.needs_flush(
-            self._clock.monotonic_ms()
+        should_reclaim = (
+            self._reclaim_queue.needs_flush(self._clock.monotonic_ms()) and self._disk_guard.can_compact_data
         )
         due = self._unflushed_bytes >= threshold_bytes or should_reclaim
         if not due or self._fault is not None or self._disk_guard.is_flushing():

@@ -286,9 +286,13 @@ class SyncedBatchFile:
     def _write(self, seq: int, offset: int) -> None:
         assert self._fd is not None, "file is closed"
         record = _pack(seq)
-        with annotate_errors(self._path):
-            if os.pwrite(self._fd, record, offset) != len(record):
-                raise OSError(errno.EIO, "short write")
+        try:  # This runs after every sync, and ``annotate_errors`` would cost more than the system call.
+            written_bytes = os.pwrite(self._fd, record, offset)
+        except OSError as error:
+            error.filename = str(self._path)
+            raise
+        if written_bytes != len(record):
+            raise OSError(errno.EIO, "short write", str(self._path))
 
     def close(self) -> None:
         """Close the file. This method is idempotent."""
