@@ -44,7 +44,7 @@ COMPILER = cc=gcc cc=libc6-dev
 NETNS = ip=iproute2 nft=nftables
 POSTGRES = pg_ctlcluster=postgresql
 IMAGE_BUILDER = buildah=buildah debootstrap=debootstrap
-PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server nats-server=nats-server
+PEER_PROGRAMS = redis-server=redis-server etcd=etcd-server
 # Free space that the tests need, in GiB. Each node takes at least 17 MB, some tests write gigabytes,
 # and failed tests keep their data.
 FREE_GIB = 8
@@ -181,6 +181,10 @@ nightly-benchmark: node ## Check that the benchmark runs; too short to be a meas
 	@$(REQUIRE) $(COMPILER) wrk=wrk
 	$(BIN)/python -m benchmarks --quick
 
+nightly-instructions: dev ## Count instructions per request with Callgrind; fail at 5 % over a budget
+	@$(REQUIRE) valgrind=valgrind
+	$(BIN)/python -m benchmarks.instructions
+
 ##@ Individual checks
 
 lint: dev ## Run ruff and import-linter; check that generated code is up to date
@@ -242,9 +246,9 @@ bench: node $(VENV)/.bench ## Produce the tables in docs/benchmarks.md; PEERS=al
 	@$(REQUIRE) $(COMPILER) wrk=wrk $(if $(PEERS),$(PEER_PROGRAMS))
 	$(BIN)/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
-bench-chart: ## Measure token latency against the number of chats and redraw the chart in README.md; eight minutes
-	@$(MAKE) bench PEERS=all ARGS="--rows curve --rounds 3 --out .cache/bench/chart $(ARGS)"
-	cp .cache/bench/chart/latency.svg docs/assets/benchmark.svg
+bench-chart: ## Measure latency and CPU use against the number of chats and redraw the chart in README.md; five minutes
+	@$(MAKE) bench PEERS=redis ARGS="--rows curve --rounds 3 --out .cache/bench/chart $(ARGS)"
+	cp .cache/bench/chart/curve.svg docs/assets/benchmark.svg
 
 profile: dev $(VENV)/.bench ## Profile the CPU of a leader and a follower under load (ARGS="--concurrency 500")
 	@$(REQUIRE) $(COMPILER) wrk=wrk perf=linux-perf

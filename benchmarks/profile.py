@@ -103,9 +103,9 @@ def run_load(cluster: LocalCluster, kind: str, concurrency: int, seconds: int) -
     if kind == "wrk":
         leader.create("small0", "text/plain")
         return wrk([leader.server.url], "append.lua", ["/v1/stream/small", "1"], concurrency, seconds)["succeeded"]
-    endpoint = tokens.Endpoint(leader.port, [], sdk_targets=cluster.targets if kind == "sdk-chats" else ())
+    endpoint = tokens.Endpoint(leader.port, [], backend_targets=cluster.targets if kind == "helper" else ())
     tokens.run_chats(endpoint, concurrency, seconds, warm_up_s=0)
-    return concurrency * tokens.TOKENS_PER_S * seconds
+    return concurrency * endpoint.tokens_per_s * seconds
 
 
 def main() -> int:
@@ -113,9 +113,9 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="cluster size (default %(default)s)")
     parser.add_argument(
         "--load",
-        choices=("chats", "sdk-chats", "wrk", "producer"),
+        choices=("chats", "helper", "wrk", "producer"),
         default="chats",
-        help="token streams with HTTP or SDK writers, 100-byte appends, or one SDK producer (default %(default)s)",
+        help="chats written by HTTP or the AI helper, 100-byte appends, or one SDK producer (default %(default)s)",
     )
     parser.add_argument(
         "--concurrency", type=int, default=100, help="chats, connections or records in flight (default %(default)s)"

@@ -16,7 +16,9 @@ from benchmarks.suite.cases import Measurement
 from tests.support.server_process import ROOT
 
 TOKENS_PER_S = 40
-"""The token rate of each chat."""
+"""The token rate of a chat with an HTTP writer."""
+BACKEND_TOKENS_PER_S = 100
+"""The token rate of a chat that a backend writes."""
 SEARCH_STEP = 1.12
 """The resolution of the search for the sustainable chat count, as a ratio."""
 
@@ -31,8 +33,13 @@ class Endpoint:
     protocol: str = "http"
     read_port: int | None = None
     """The readers' port, if it differs from the writers'."""
-    sdk_targets: Sequence[str] = ()
-    """If not empty, the writers are SDK producers that connect to these gRPC addresses."""
+    backend_targets: Sequence[str] = ()
+    """If not empty, ``backend.py`` writes the tokens to these addresses."""
+
+    @property
+    def tokens_per_s(self) -> int:
+        """The token rate of each chat."""
+        return BACKEND_TOKENS_PER_S if self.backend_targets else TOKENS_PER_S
 
 
 @functools.cache
@@ -48,23 +55,23 @@ def build_generator() -> Path:
 def run_chats(
     endpoint: Endpoint, chats: int, seconds: float, *, warm_up_s: float = 1.0, flags: Sequence[str] = ()
 ) -> Measurement:
-    """Run concurrent chats on new streams, and return the generator's results. ``flags`` are passed to the generator.
+    """Run concurrent chats on new streams, and return the generator's results. ``flags`` override its options.
 
     Raises:
         LoadError: A request failed, or a token was lost, duplicated or reordered.
     """
     prefix = f"chat-{uuid.uuid4().hex[:8]}"
-    workload = ["--prefix", prefix, "--chats", str(chats), "--rate", str(TOKENS_PER_S)]
-    workload += ["--warm-up", str(warm_up_s), "--seconds", str(seconds)]
-    command = [str(build_generator()), *workload, *flags, "--protocol", endpoint.protocol]
+    workload = ["--prefix", prefix, "--chats", str(chats), "--rate", str(endpoint.tokens_per_s)]
+    workload += ["--warm-up", str(warm_up_s), "--seconds", str(seconds), "--protocol", endpoint.protocol, *flags]
+    command = [str(build_generator()), *workload]
     command += ["--port", str(endpoint.port), "--read-port", str(endpoint.read_port or endpoint.port)]
     command += [f"--server-pid={pid}" for pid in endpoint.pids]
     with contextlib.ExitStack() as stack:
-        if endpoint.sdk_targets:
-            module = [sys.executable, "-m", "benchmarks.loadgen.sdk_writers"]
-            writers = stack.enter_context(_child([*module, *workload, *endpoint.sdk_targets]))
-            generator = stack.enter_context(_child([*command, f"--writer-pid={writers.pid}"]))
-            _start_together([writers, generator])
+        if endpoint.backend_targets:
+            module = [sys.executable, "-m", "benchmarks.loadgen.backend"]
+            backend = stack.enter_context(_child([*module, *workload, *endpoint.backend_targets]))
+            generator = stack.enter_context(_child([*command, f"--writer-pid={backend.pid}"]))
+            _start_together(backend, generator)
         else:
             generator = stack.enter_context(_child(command))
         return {"chats": chats, **json.loads(_read_line(generator))}
@@ -89,12 +96,12 @@ def _read_line(child: subprocess.Popen[str]) -> str:
     return line
 
 
-def _start_together(children: Sequence[subprocess.Popen[str]]) -> None:
-    """Wait until all children are ready, then send them the first due time."""
-    for child in children:
-        _read_line(child)
+def _start_together(backend: subprocess.Popen[str], generator: subprocess.Popen[str]) -> None:
+    """Pass the backend's stream names to the generator, wait for its readers, and send both the first due time."""
+    print(_read_line(backend), file=generator.stdin, flush=True)
+    _read_line(generator)
     start_s = time.monotonic() + 0.01
-    for child in children:
+    for child in (backend, generator):
         print(start_s, file=child.stdin, flush=True)
 
 

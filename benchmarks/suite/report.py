@@ -13,7 +13,8 @@ TITLES = {
     "json": "This server, JSON",
     "producer-headers": "This server, producer headers",
     "long-poll": "This server, long-poll readers",
-    "sdk": "This server, SDK writers",
+    "helper": "AI helper, one node",
+    "helper-cluster": "AI helper, three nodes",
     "cluster": "This server, three nodes",
     "all-nodes": "This server, writers at all three nodes",
     "gateway": "This server, writers and readers at a gateway",
@@ -23,7 +24,6 @@ TITLES = {
     "disk": "Synced disk writes",
     "redis": "Redis Streams",
     "etcd": "etcd",
-    "nats": "NATS JetStream",
     "short": "This server, 100 appends",
     "one worker": "One worker",
     "healthy": "Healthy cluster",
@@ -33,6 +33,7 @@ DETAILS = {
     "p99_ms": "p99 {:,.1f} ms",
     "appends_per_s": "{:,.0f} appends/s",
     "server_cores": "servers {:.2f} cores",
+    "backend_cores": "backend {:.2f} cores",
     "client_cores": "clients {:.2f} cores",
     "lag_ms": "generator lag {:.2f} ms",
     "retries": "{:,.0f} retries",
@@ -42,17 +43,8 @@ DETAILS = {
     "growth_mib": "{:+,.0f} MiB",
 }
 """The format of each secondary value that the table shows unless it is zero."""
-NO_FSYNC = frozenset({"memory", "nats"})
-"""The systems that acknowledge a write before it is on disk."""
-COLORS = {
-    "ours": "#1f5fd6",
-    "sdk": "#17a2c9",
-    "cluster": "#14286e",
-    "memory": "#e08a1e",
-    "files": "#a5611a",
-    "nats": "#4a9a5b",
-    "redis": "#c9484d",
-}
+COLORS = {"helper": "#1f5fd6", "helper-cluster": "#14286e", "redis": "#c9484d"}
+PANELS = {"p99_ms": "p99 token latency, ms", "backend_cores": "Backend CPU, cores", "server_cores": "Server CPU, cores"}
 
 
 def medians(rounds: Mapping[str, Sequence[Measurement]]) -> dict[str, Measurement]:
@@ -112,8 +104,8 @@ def render_results(rows: Sequence[Row], results: Results) -> str:
     return _render_table(["Row", "Workload", "System", "Result", "Details"], lines)
 
 
-def plot_latency(points: Sequence[Mapping[str, Measurement]], path: Path, caption: str) -> bool:
-    """Plot p50 and p99 token latency against the number of chats. Return False if matplotlib is not installed.
+def plot_curve(points: Sequence[Mapping[str, Measurement]], path: Path, caption: str) -> bool:
+    """Plot token latency and CPU use against the number of chats. Return False if matplotlib is not installed.
 
     Each point holds the measurements for one number of chats, by system name.
     """
@@ -121,26 +113,17 @@ def plot_latency(points: Sequence[Mapping[str, Measurement]], path: Path, captio
         from matplotlib.figure import Figure
     except ImportError:
         return False
-    figure = Figure(figsize=(9, 4.6), layout="constrained")
-    panels = figure.subplots(ncols=2, sharey=True)
-    ticks = sorted({values["chats"] for point in points for values in point.values()})
-    for axes, percentile in zip(panels, ("p50", "p99"), strict=True):
+    figure = Figure(figsize=(9, 3.8), layout="constrained")
+    panels = figure.subplots(ncols=len(PANELS))
+    for axes, (key, title) in zip(panels, PANELS.items(), strict=True):
         for system, color in COLORS.items():
             if series := [point[system] for point in points if system in point]:
-                axes.loglog(
-                    [values["chats"] for values in series],
-                    [values[f"{percentile}_ms"] for values in series],
-                    "o--" if system in NO_FSYNC else "o-",
-                    color=color,
-                    markersize=3,
-                    linewidth=2.2 if system in ("ours", "sdk", "cluster") else 1.2,
-                    label=TITLES[system] + (" (no fsync)" if system in NO_FSYNC else ""),
-                )
-        axes.set_title(f"{percentile} token latency, ms (lower is better)", loc="left", fontsize=10, fontweight="bold")
+                chats, results = [values["chats"] for values in series], [values[key] for values in series]
+                axes.plot(chats, results, "o-", color=color, markersize=3, label=TITLES[system])
+        axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
         axes.set_xlabel("Concurrent chats")
-        axes.set_xticks(ticks, [f"{chats:,.0f}" for chats in ticks])
-        axes.yaxis.set_major_formatter("{x:,g}")
-        axes.minorticks_off()
+        axes.set_xlim(0)
+        axes.set_ylim(0)
         axes.grid(color="#e5e7eb")
         axes.spines[["top", "right"]].set_visible(False)
     figure.legend(handles=panels[0].lines, loc="outside upper center", ncols=3, frameon=False, fontsize=9)

@@ -25,11 +25,12 @@ from benchmarks.suite.cases import Measurement, Row
 from benchmarks.suite.testbed import PEERS, Settings, Testbed, open_testbed
 
 CACHE = workloads.ROOT / ".cache" / "bench"
-PEER_PROGRAMS = {"redis": "redis-server", "etcd": "etcd", "nats": "nats-server"}
+PEER_PROGRAMS = {"redis": "redis-server", "etcd": "etcd"}
 """The executable that each peer system requires."""
 GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
-    "throughput": token_rows.throughput,
+    "cost": token_rows.cost,
     "capacity": token_rows.capacity,
+    "throughput": token_rows.throughput,
     "latency": token_rows.latency,
     "large": append_rows.large,
     "small": append_rows.small,
@@ -44,7 +45,7 @@ GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
     "fan-out": read_rows.fan_out,
     "overload": append_rows.overload,
 }
-TARGET_GROUPS = ("throughput", "capacity", "latency", "large", "small")
+TARGET_GROUPS = ("cost", "capacity", "throughput", "latency", "large", "small")
 """The groups that ``--rows targets`` selects."""
 
 
@@ -152,8 +153,8 @@ def main() -> int:
         (output_dir / "results.json").write_text(json.dumps({"medians": results, "rounds": rounds}, indent=1) + "\n")
     print((output_dir / "report.md").read_text())
     if points := [results[row.name] for row in rows if row.name.startswith("curve")]:
-        caption = f"Each chat writes {tokens.TOKENS_PER_S} tokens per second to one live reader.\n{caption}"
-        if not report.plot_latency(points, output_dir / "latency.svg", caption):
+        caption = f"Each chat has {tokens.BACKEND_TOKENS_PER_S} tokens per second and one live reader.\n{caption}"
+        if not report.plot_curve(points, output_dir / "curve.svg", caption):
             print("matplotlib is not installed, so there is no plot")
     print(f"{time.monotonic() - started:.0f} s; the results are in {os.path.relpath(output_dir)}")
     return int(any(failure.system not in PEERS for failure in failures))

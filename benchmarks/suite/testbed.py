@@ -13,15 +13,14 @@ from benchmarks.loadgen.tokens import Endpoint
 from benchmarks.suite.cases import Measurement, Trial
 from benchmarks.systems.base import SystemUnderTest, leader_system
 from benchmarks.systems.etcd import Etcd, running_etcd
-from benchmarks.systems.nats import running_nats
 from benchmarks.systems.redis import running_redis
 from tests.support.cluster_process import LocalCluster, running_cluster
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, ReferenceServer, Server, running
 
-PEERS = ("memory", "files", "redis", "etcd", "nats")
+PEERS = ("memory", "files", "redis", "etcd")
 """The other systems. Every other system name is a configuration of this server."""
-JIT_WARM_UP_CHATS, JIT_WARM_UP_FACTOR = 100, 3
+JIT_WARM_UP_CHATS = 100
 """Extra load for a new reference server, so that Node.js has compiled its hot paths before the measurement."""
 
 
@@ -82,10 +81,6 @@ class Testbed:
         return self._stack.enter_context(running_etcd(self.directory / "etcd"))
 
     @cached_property
-    def _nats(self) -> Endpoint:
-        return self._stack.enter_context(running_nats(self.directory / "nats"))
-
-    @cached_property
     def _redis(self) -> Endpoint:
         return self._stack.enter_context(running_redis(self.directory / "redis"))
 
@@ -94,14 +89,14 @@ class Testbed:
 
     def _endpoint(self, name: str) -> Endpoint:
         match name:
-            case "nats":
-                return self._nats
             case "redis":
                 return self._redis
             case "cluster":
                 return Endpoint(self.server(name).port, list(self.cluster.pids.values()))
-            case "sdk":
-                return dataclasses.replace(self._endpoint("ours"), sdk_targets=self._node_targets())
+            case "helper":
+                return dataclasses.replace(self._endpoint("ours"), backend_targets=self._node_targets())
+            case "helper-cluster":
+                return dataclasses.replace(self._endpoint("cluster"), backend_targets=self.cluster.targets)
             case "gateway":
                 return Endpoint(self.server(name).port, [self.server(name).pid, self.server("ours").pid])
             case "read-gateway":
@@ -114,10 +109,6 @@ class Testbed:
         """Run the token workload on a system."""
         run = partial(tokens.run_chats, chats=chats, seconds=self.settings.seconds, flags=flags)
         warm_up_s = self.settings.warm_up_s
-        if name == "files":
-            # The open files of earlier trials would count against this server's limit of 100.
-            with self.fresh() as fresh:
-                return run(fresh._endpoint(name), warm_up_s=JIT_WARM_UP_FACTOR * warm_up_s)
         if name == "memory" and name not in self._servers:
             run(self._endpoint(name), chats=self.scaled(JIT_WARM_UP_CHATS), warm_up_s=warm_up_s)
         return run(self._endpoint(name), warm_up_s=warm_up_s)

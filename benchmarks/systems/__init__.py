@@ -1,1 +1,1 @@
-"""The systems under comparison: this server, the reference server, etcd, NATS, Redis and a no-op server."""
+"""The systems under comparison: this server, the reference server, etcd, Redis and a no-op server."""

@@ -14,4 +14,4 @@ def running_redis(data_dir: Path) -> Iterator[Endpoint]:
     port = free_ports(1)[0]
     command = ["redis-server", "--port", str(port), "--bind", LOOPBACK, "--dir", str(data_dir), "--save", ""]
     with running_program([*command, "--appendonly", "yes", "--appendfsync", "always"], data_dir, port) as pid:
-        yield Endpoint(port, [pid], "redis")
+        yield Endpoint(port, [pid], "redis", backend_targets=[f"{LOOPBACK}:{port}"])

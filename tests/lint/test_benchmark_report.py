@@ -8,7 +8,7 @@ from benchmarks.loadgen.tokens import SEARCH_STEP, find_capacity
 from benchmarks.loadgen.wrk import LoadError
 from benchmarks.scale.sustained import percent_per_hour
 from benchmarks.suite.cases import Bound, Measurement, Row, Target, Verdict, evaluate, misses_target
-from benchmarks.suite.report import medians, plot_latency, render_results, render_targets
+from benchmarks.suite.report import medians, plot_curve, render_results, render_targets
 from benchmarks.suite.run import Failure, parse_args, run_row
 
 RATE_TARGET = Target(Bound(1.0, "files"), Bound(0.8, "disk"))
@@ -73,8 +73,8 @@ def test_search_finds_capacity_to_within_one_step(capacity: int, guess: int) -> 
 
 def test_plot_allows_missing_points(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
-    few, many = ({"chats": chats, "p50_ms": 1.0, "p99_ms": 2.0} for chats in (10.0, 100.0))
-    assert plot_latency([{"ours": few, "files": few}, {"ours": many}], tmp_path / "plot.svg", "")
+    few, many = ({"chats": chats, "p99_ms": 2.0, "backend_cores": 0.1, "server_cores": 0.1} for chats in (10.0, 100.0))
+    assert plot_curve([{"helper": few, "redis": few}, {"helper": many}], tmp_path / "plot.svg", "")
     assert (tmp_path / "plot.svg").stat().st_size
 
 

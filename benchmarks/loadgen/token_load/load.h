@@ -1,4 +1,4 @@
-/* The interface between the workload (main.c) and the wire protocols (http.c, redis.c, nats.c). */
+/* The interface between the workload (main.c) and the wire protocols (http.c, redis.c). */
 #pragma once
 
 #define _GNU_SOURCE
@@ -6,7 +6,7 @@
 #include <stddef.h>
 
 /* The start of a token: "~", the chat (5 digits), the token's index in the chat (7 digits), and a flag that is "!" for
- * the last token of an append. Filler follows. sdk_writers.py writes the same format. */
+ * the last token of an append. Filler may follow. backend.py writes the same format. */
 #define TOKEN_HEADER_BYTES 14
 #define MAX_APPEND_BYTES (32 * 1024)
 
@@ -38,7 +38,7 @@ struct connection {
 
 struct chat {
     int index;
-    char stream[96];
+    char stream[128];
     struct connection writer, reader;
     long due, sent, acknowledged, received; /* Counts of tokens. */
     long appends;                           /* Acknowledged appends, which is also the next Producer-Seq. */
@@ -58,7 +58,7 @@ struct protocol {
 };
 
 extern struct options options;
-extern const struct protocol http_protocol, redis_protocol, nats_protocol;
+extern const struct protocol http_protocol, redis_protocol;
 
 _Noreturn void fail(const char *format, ...) __attribute__((format(printf, 1, 2)));
 void send_text(struct connection *connection, const char *format, ...) __attribute__((format(printf, 2, 3)));

@@ -29,7 +29,7 @@
 
 static const char USAGE[] =
     "usage: token_load --port PORT [OPTIONS]\n"
-    "  --protocol NAME     http (default), redis or nats\n"
+    "  --protocol NAME     http (default), or redis, which requires --writer-pid\n"
     "  --read-port PORT    port for the readers (default --port)\n"
     "  --chats N           concurrent chats (default 100)\n"
     "  --rate N            tokens per second in each chat (default 40)\n"
@@ -40,8 +40,8 @@ static const char USAGE[] =
     "  --long-poll         read with long-polls instead of SSE\n"
     "  --prefix TEXT       name the streams TEXT-0, TEXT-1 and so on (default: a new prefix)\n"
     "  --server-pid PID    report the CPU use of this process; repeat it for the sum of several\n"
-    "  --writer-pid PID    leave the appends to this process: print \"ready\" after the setup, then read the first\n"
-    "                      due time from standard input, in seconds on CLOCK_MONOTONIC";
+    "  --writer-pid PID    only read the streams that this process writes: read their names from standard input,\n"
+    "                      print \"ready\", and read the first due time, in seconds on CLOCK_MONOTONIC";
 
 struct options options = {.chats = 100, .tokens_per_s = 40, .warm_up_s = 1, .seconds = 2};
 
@@ -62,7 +62,7 @@ static struct {
 } totals;
 
 struct cpu_sample {
-    double time_s, servers_s, clients_s;
+    double time_s, servers_s, writer_s, own_s;
 };
 
 void fail(const char *format, ...) {
@@ -137,6 +137,11 @@ static void poll_connections(void) {
 
 /* Setup */
 
+static void start_reader(struct chat *chat) {
+    open_connection(&chat->reader, chat, options.read_port);
+    protocol->subscribe(chat);
+}
+
 void on_set_up(struct connection *connection) {
     struct chat *chat = connection->chat;
     connection->is_set_up = true;
@@ -145,20 +150,22 @@ void on_set_up(struct connection *connection) {
         return;
     }
     close(connection->fd);
-    open_connection(&chat->reader, chat, options.read_port);
-    protocol->subscribe(chat);
+    start_reader(chat);
 }
 
-/* Send each chat's idempotent create request on a new writer connection, and wait until on_set_up is done with it. */
-static void create_streams(void) {
+/* Send the idempotent create request on a new writer connection. */
+static void create_stream(struct chat *chat) {
+    open_connection(&chat->writer, chat, options.port);
+    protocol->create(chat);
+}
+
+/* Call start for each chat, and wait until on_set_up is done with it. */
+static void set_up_each(void (*start)(struct chat *chat)) {
     double deadline_s = now_s() + SETUP_TIMEOUT_S;
     ready_chats = 0;
     for (int started = 0; ready_chats < options.chats; poll_connections()) {
         if (now_s() > deadline_s) fail("only %d chats were set up after %d s", ready_chats, SETUP_TIMEOUT_S);
-        for (; started < options.chats && started - ready_chats < CONCURRENT_SETUPS; started++) {
-            open_connection(&chats[started].writer, &chats[started], options.port);
-            protocol->create(&chats[started]);
-        }
+        for (; started < options.chats && started - ready_chats < CONCURRENT_SETUPS; started++) start(&chats[started]);
     }
 }
 
@@ -168,10 +175,13 @@ static void set_up_chats(void) {
     chats = allocated(calloc(options.chats, sizeof *chats));
     for (int i = 0; i < options.chats; i++) {
         chats[i].index = i;
-        snprintf(chats[i].stream, sizeof chats[i].stream, "%s-%d", options.prefix, i);
+        if (!options.writer_pid)
+            snprintf(chats[i].stream, sizeof chats[i].stream, "%s-%d", options.prefix, i);
+        else if (scanf("%127s", chats[i].stream) != 1)
+            fail("expected the names of %d streams on standard input", options.chats);
     }
-    create_streams();
-    if (!options.writer_pid) create_streams();
+    set_up_each(options.writer_pid ? start_reader : create_stream);
+    if (!options.writer_pid) set_up_each(create_stream);
 }
 
 /* Writers */
@@ -259,8 +269,8 @@ static double process_cpu_s(int pid) {
 }
 
 static struct cpu_sample sample_cpu(void) {
-    struct cpu_sample sample = {.time_s = now_s(), .clients_s = process_cpu_s(getpid())};
-    if (options.writer_pid) sample.clients_s += process_cpu_s(options.writer_pid);
+    struct cpu_sample sample = {.time_s = now_s(), .own_s = process_cpu_s(getpid())};
+    if (options.writer_pid) sample.writer_s = process_cpu_s(options.writer_pid);
     for (int i = 0; i < options.server_count; i++) sample.servers_s += process_cpu_s(options.server_pids[i]);
     return sample;
 }
@@ -291,17 +301,19 @@ static void print_results(struct cpu_sample before, struct cpu_sample after) {
     float *latencies_ms = totals.latencies_ms;
     qsort(latencies_ms, count, sizeof(float), compare_floats);
     printf("{\"p50_ms\": %.3f, \"p99_ms\": %.3f, ", latencies_ms[count / 2], latencies_ms[count * 99 / 100]);
-    if (!options.writer_pid)
+    if (options.writer_pid)
+        printf("\"backend_cores\": %.3f, ", (after.writer_s - before.writer_s) / elapsed_s);
+    else
         printf("\"appends_per_s\": %.0f, \"retries\": %ld, \"lag_ms\": %.3f, ",
                totals.appends_delivered / options.seconds, totals.retries, totals.lag_s / count * 1e3);
     if (options.server_count) printf("\"server_cores\": %.3f, ", (after.servers_s - before.servers_s) / elapsed_s);
-    printf("\"client_cores\": %.3f}\n", (after.clients_s - before.clients_s) / elapsed_s);
+    printf("\"client_cores\": %.3f}\n", (after.own_s - before.own_s) / elapsed_s);
 }
 
 /* Command line */
 
 static const struct protocol *find_protocol(const char *name) {
-    const struct protocol *protocols[] = {&http_protocol, &redis_protocol, &nats_protocol};
+    const struct protocol *protocols[] = {&http_protocol, &redis_protocol};
     for (size_t i = 0; i < sizeof protocols / sizeof *protocols; i++)
         if (!strcmp(protocols[i]->name, name)) return protocols[i];
     fail("unknown protocol %s\n%s", name, USAGE);
@@ -342,7 +354,7 @@ static void parse_options(int argc, char **argv) {
         }
     }
     if (!options.port || optind < argc || options.chats < 1 || options.warm_up_s < 0 ||
-        options.seconds * options.tokens_per_s < 1)
+        options.seconds * options.tokens_per_s < 1 || !(protocol->append || options.writer_pid))
         fail("%s", USAGE);
     if (!options.read_port) options.read_port = options.port;
 }

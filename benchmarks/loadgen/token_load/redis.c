@@ -1,4 +1,4 @@
-/* Redis Streams over RESP2: one key per chat, XADD to write, and XREAD BLOCK to read. */
+/* Redis Streams over RESP2: one key per chat, which is read with XREAD BLOCK. backend.py writes the tokens. */
 #include "load.h"
 
 #include <stdio.h>
@@ -8,9 +8,6 @@
 /* No value contains a line break, so replies are parsed by line. An XREAD reply has these lines:
  *   *1, *2, $SIZE, KEY, *ENTRIES, and for each entry: *2, $SIZE, ID, *2, $1, t, $SIZE, DATA */
 enum { HEAD_LINES = 5, ENTRY_LINES = 8, ID_LINE = 2, DATA_LINE = 7 };
-
-/* XADD creates the key, so the setup only checks the connection. */
-static void create(struct chat *chat) { send_text(&chat->writer, "PING\r\n"); }
 
 static void read_next(struct chat *chat) {
     send_text(&chat->reader,
@@ -22,11 +19,6 @@ static void subscribe(struct chat *chat) {
     strcpy(chat->offset, "0");
     read_next(chat);
     on_set_up(&chat->reader);
-}
-
-static void append(struct chat *chat, const char *body) {
-    send_text(&chat->writer, "*5\r\n$4\r\nXADD\r\n$%zu\r\n%s\r\n$1\r\n*\r\n$1\r\nt\r\n$%zu\r\n%s\r\n",
-              strlen(chat->stream), chat->stream, strlen(body), body);
 }
 
 static void on_reader_line(struct connection *reader, const char *line, int size) {
@@ -46,13 +38,8 @@ static size_t parse(struct connection *connection, char *input, size_t size) {
     const char *end = memchr(input, '\n', size);
     if (!end) return 0;
     if (*input == '-') fail("%s: Redis replied %.200s", connection->chat->stream, input);
-    if (connection->is_reader)
-        on_reader_line(connection, input, end - 1 - input);
-    else if (!connection->is_set_up)
-        on_set_up(connection);
-    else if (*input != '$') /* XADD replies with $SIZE and the entry's ID. */
-        on_acknowledged(connection->chat);
+    on_reader_line(connection, input, end - 1 - input);
     return end + 1 - input;
 }
 
-const struct protocol redis_protocol = {"redis", create, subscribe, append, parse};
+const struct protocol redis_protocol = {.name = "redis", .subscribe = subscribe, .parse = parse};
