@@ -1,6 +1,7 @@
 """ETag, Cache-Control, If-None-Match and the cursor (PROTOCOL 10). Pure: time and randomness are arguments."""
 
 import re
+from collections.abc import Mapping
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
@@ -12,7 +13,7 @@ CURSOR_INTERVAL_MS = 20_000
 MAX_JITTER_S = 3600
 
 NO_STORE = b"no-store"
-VARY = {
+VARY: Mapping[tuple[bool, bool], bytes] = {
     (False, False): b"",
     (False, True): b"accept-encoding",
     (True, False): b"authorization, cookie",

@@ -15,6 +15,7 @@ from durable_streams_cluster.replica.snapshots import (
     SnapshotSent,
 )
 from durable_streams_cluster.storage import keys
+from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.outcomes import Appended, Created
 from tests.cluster.replica.harness import Node, append, create
@@ -180,7 +181,7 @@ def test_complete_snapshot_never_times_out() -> None:
     assert node.replica._snapshots.complete is not None
     for _ in range(SEND_TIMEOUT_TICKS):
         node.replica.tick()
-    assert not node.replica._snapshots.receiver.has_more, "the snapshot should not be garbage-collected"
+    assert not node.replica._snapshots.receiver.sweep(WriteBatch()), "the snapshot should not be garbage-collected"
     cluster.settle()
     assert cluster.nodes_with_event(SnapshotInstalled) == ["n3"]
     assert_converged(cluster)

@@ -201,10 +201,10 @@ class ReclaimQueue:
     def marker_updates(self) -> list[MarkerUpdate]:
         """Return the marker updates to include in the next write."""
         updates = self._marker_updates
-        if not updates:
+        if not (count := len(updates)):
             return []
         # Use indexing: a deque iterator fails if the reclaim thread appends concurrently.
-        return [updates[index] for index in range(min(len(updates), MAX_UPDATES_PER_WRITE))]
+        return [updates[index] for index in range(min(count, MAX_UPDATES_PER_WRITE))]
 
     def on_write(
         self, deleted_ranges: Iterable[DeletedRange], applied_updates: Sequence[MarkerUpdate], now_ms: int
