@@ -38,15 +38,15 @@ def etag(page: Page, coding: str | None = None) -> bytes:
     because the bytes depend on the compression library, and an incompressible page is sent as it is. A 304 therefore
     needs no compression.
     """
-    suffix = ":c" if page.closed else ":u" if page.up_to_date else ""
+    suffix = b":c" if page.closed else b":u" if page.up_to_date else b""
     if page.at_start:  # Trimming can make a page the first one without changing its range.
-        suffix += ":s"
-    return format_etag(f"{page.stream_id}:{page.start}:{page.next}{suffix}", coding)
+        suffix += b":s"
+    return format_etag(b"%b:%b:%b%b" % (page.stream_id.encode(), page.start, page.next, suffix), coding)
 
 
-def format_etag(tag: str, coding: str | None) -> bytes:
+def format_etag(tag: bytes, coding: str | None) -> bytes:
     """Return the ETag for the content that ``tag`` identifies, in a negotiated ``coding``; see :func:`etag`."""
-    return (f'"{tag}"' if coding is None else f'W/"{tag}:{coding}"').encode()
+    return b'"%b"' % tag if coding is None else b'W/"%b:%b"' % (tag, coding.encode())
 
 
 def add_vary(headers: list[tuple[bytes, bytes]], request_header: bytes) -> None:

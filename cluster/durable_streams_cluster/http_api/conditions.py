@@ -50,7 +50,8 @@ class Conditions:
                 if key in headers:
                     self._check_header(method, name, headers[key])
         # Most reads have a query. Parse it only if it can contain the filter, possibly percent-encoded.
-        if query and (method == "DELETE" or b"key" in query or b"%" in query):
+        # On bytes, ``find`` is much faster than ``in``, which first tries to use its operand as an integer.
+        if query and (method == "DELETE" or query.find(b"key") >= 0 or query.find(b"%") >= 0):
             for name, _ in parse_qsl(query.decode("latin-1"), keep_blank_values=True):
                 self._check_parameter(method, name)
 

@@ -306,7 +306,7 @@ class Exchange(msgspec.Struct, eq=False):
         common = b""
         if headers and headers[0] is _COMMON_FIRST:  # The list starts with the preserialized ``COMMON`` headers.
             common, headers = self._common_headers(), headers[_COMMON_COUNT:]
-        if _VARY_BY_ORIGIN in common:
+        if common.find(_VARY_BY_ORIGIN) >= 0:
             common = common.replace(_VARY_BY_ORIGIN, b"")
             add_vary(headers, b"origin")
         closing = False

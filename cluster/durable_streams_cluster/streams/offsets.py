@@ -24,7 +24,7 @@ class Offset(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return b"%016d_%016d" % (self.generation, self.position)
 
     def __str__(self) -> str:
-        return f"{self.generation:016d}_{self.position:016d}"
+        return self.__bytes__().decode()
 
 
 START = Offset(0, 0)

@@ -82,5 +82,5 @@ class ConsoleSite:
 
 def _load_asset(path: Path) -> _Asset:
     body = path.read_bytes()
-    etag = caching.format_etag(hashlib.sha256(body).hexdigest()[:32], None)
+    etag = caching.format_etag(hashlib.sha256(body).hexdigest()[:32].encode(), None)
     return _Asset(_CONTENT_TYPES[path.suffix], etag, body)

@@ -88,7 +88,7 @@ class OpenApiDocument:
         """
         rendition = self._render_cached(origin)
         selection = codings.negotiate(request_headers.get(b"accept-encoding"), rendition.size)
-        etag = caching.format_etag(rendition.tag, None if selection is None else selection.coding)
+        etag = caching.format_etag(rendition.tag.encode(), None if selection is None else selection.coding)
         headers = [*COMMON, (b"etag", etag), (b"cache-control", b"no-cache"), (b"vary", b"accept-encoding")]
         if caching.matches(request_headers.get(b"if-none-match"), etag):
             return Response(304, headers)
