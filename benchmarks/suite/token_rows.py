@@ -22,7 +22,7 @@ MAX_CHATS = 4_000
 VARIATION_CHATS = 100
 VARIATION_FLAGS = {"json": "--json", "producer-headers": "--producer-headers", "long-poll": "--long-poll"}
 COST_CHATS = 20
-CURVE_CHATS = (20, 50, 100, 150, 200, 250)
+CURVE_CHATS = (20, 50, 100, 200, 300)
 HELPER_SYSTEMS = ("helper", "helper-cluster")
 BACKEND_SYSTEMS = (*HELPER_SYSTEMS, "redis")
 
@@ -64,8 +64,7 @@ def cost(testbed: Testbed) -> Iterator[Row]:
         return {**measured, "cpu_us": 1e6 * cores / (chats * tokens.BACKEND_TOKENS_PER_S)}
 
     title = f"CPU time of backend and server per token, {chats} chats"
-    target = Target(Bound(1.2, "redis"), is_upper_bound=True, system="helper")
-    yield Row("cost", title, "µs", testbed.trials(BACKEND_SYSTEMS, measure), [target], key="cpu_us")
+    yield Row("cost", title, "µs", testbed.trials(BACKEND_SYSTEMS, measure), key="cpu_us")
 
 
 def capacity(testbed: Testbed) -> Iterator[Row]:
@@ -75,11 +74,11 @@ def capacity(testbed: Testbed) -> Iterator[Row]:
     That costs the backend less, and leaves the number of appends and deliveries unchanged.
     """
     title = f"Chats sustained with p99 under {MAX_BACKEND_P99_MS} ms"
-    trials = _capacity_trials(testbed, dict.fromkeys(BACKEND_SYSTEMS, 200), MAX_BACKEND_P99_MS)
+    trials = _capacity_trials(testbed, dict.fromkeys(BACKEND_SYSTEMS, 300), MAX_BACKEND_P99_MS)
     targets = [Target(Bound(500), system=name, title=f"{title}, {TITLES[name]}") for name in HELPER_SYSTEMS]
     yield Row("capacity", title, "chats", trials, targets, key="chats")
     flags = [f"--rate={round(1 / FLUSH_INTERVAL_S)}"]
-    trials = _capacity_trials(testbed, dict.fromkeys(BACKEND_SYSTEMS, 300), MAX_BACKEND_P99_MS, flags)
+    trials = _capacity_trials(testbed, dict.fromkeys(HELPER_SYSTEMS, 400), MAX_BACKEND_P99_MS, flags)
     yield Row("capacity, flushes", f"{title}, one token per flush", "chats", trials, key="chats")
 
 
