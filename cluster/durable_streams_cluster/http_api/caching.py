@@ -41,7 +41,7 @@ def etag(page: Page, coding: str | None = None) -> bytes:
     suffix = b":c" if page.closed else b":u" if page.up_to_date else b""
     if page.at_start:  # Trimming can make a page the first one without changing its range.
         suffix += b":s"
-    return format_etag(b"%b:%b:%b%b" % (page.stream_id.encode(), page.start, page.next, suffix), coding)
+    return format_etag(b":".join((page.stream_id.encode(), bytes(page.start), bytes(page.next))) + suffix, coding)
 
 
 def format_etag(tag: bytes, coding: str | None) -> bytes:
