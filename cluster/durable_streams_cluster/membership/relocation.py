@@ -9,12 +9,15 @@ See docs/design/membership.md#moved-and-copied-data-directories.
 
 import asyncio
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
 from durable_streams_cluster.storage.identity import StoredIdentity
-from durable_streams_cluster.transport.interface import PeerRpc
+
+if TYPE_CHECKING:  # `config check` uses this module, and must not import gRPC.
+    from durable_streams_cluster.transport.interface import PeerRpc
 
 
 class Relocation:
@@ -66,7 +69,7 @@ def is_relocated(stored_identity: StoredIdentity, address: str, moved_from: Coll
     return stored_identity.address not in ("", address, *moved_from)
 
 
-async def check_original_stopped(rpc: PeerRpc, local_info: BootstrapInfo, previous_address: str) -> None:
+async def check_original_stopped(rpc: "PeerRpc", local_info: BootstrapInfo, previous_address: str) -> None:
     """Raise ConfigError if the same member still answers at ``previous_address``."""
     try:
         info = await rpc.exchange_bootstrap_info(previous_address, local_info)

@@ -2,8 +2,9 @@
 
 import asyncio
 
-from durable_streams_cluster.common.errors import ClusterError, ConfigError
+from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.routing.directory import build_mismatch_error
 from durable_streams_cluster.streams.commands import AssignSlots
 from durable_streams_cluster.streams.view import GroupState
 from durable_streams_proto.slots import SlotMap
@@ -22,22 +23,6 @@ def check_assignment(state: GroupState, shard: int, shard_count: int) -> bool:
     if state.shard_count == 1 and state.next_stream_id == 1:
         return False
     raise build_mismatch_error(state.shard, state.shard_count, shard, shard_count)
-
-
-def build_mismatch_error(stored_shard: int, stored_count: int, shard: int, shard_count: int) -> ConfigError:
-    """Return the error for data of one shard on a node that is configured as another."""
-    stored_flags = f"with --shards {stored_count} --shard {stored_shard}"
-    stored, configured = _describe(stored_shard, stored_count), _describe(shard, shard_count)
-    return ConfigError(
-        f"this node's data was created as {stored}, but the node is configured as {configured}. The shard count and "
-        f"the shard number cannot be changed. Next step: start the node "
-        f"{stored_flags if stored_count > 1 else 'without --shards'}, or create a new cluster with new data "
-        "directories"
-    )
-
-
-def _describe(shard: int, shard_count: int) -> str:
-    return f"shard {shard} of {shard_count}" if shard_count > 1 else "a deployment with one shard"
 
 
 def is_assigned(state: GroupState, shard: int, shard_count: int) -> bool:

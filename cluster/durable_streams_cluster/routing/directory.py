@@ -134,3 +134,19 @@ def apply_registration(directory: Directory, registration: Registration) -> Dire
 
 def _describe_origin(restored_from: str) -> str:
     return f"restored from backup {restored_from}" if restored_from else "not restored from a backup"
+
+
+def build_mismatch_error(stored_shard: int, stored_count: int, shard: int, shard_count: int) -> ConfigError:
+    """Return the error for data of one shard on a node that is configured as another."""
+    stored_flags = f"with --shards {stored_count} --shard {stored_shard}"
+    stored, configured = _describe(stored_shard, stored_count), _describe(shard, shard_count)
+    return ConfigError(
+        f"this node's data was created as {stored}, but the node is configured as {configured}. The shard count and "
+        f"the shard number cannot be changed. Next step: start the node "
+        f"{stored_flags if stored_count > 1 else 'without --shards'}, or create a new cluster with new data "
+        "directories"
+    )
+
+
+def _describe(shard: int, shard_count: int) -> str:
+    return f"shard {shard} of {shard_count}" if shard_count > 1 else "a deployment with one shard"

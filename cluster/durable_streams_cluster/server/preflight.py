@@ -14,7 +14,7 @@ from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import Address, TlsFiles
 from durable_streams_cluster.config.server import ServerConfig
 from durable_streams_cluster.membership.relocation import Relocation, is_relocated
-from durable_streams_cluster.routing.assignment import build_mismatch_error
+from durable_streams_cluster.routing.directory import build_mismatch_error
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.storage.data_dir import check_shard_count, check_writable, shard_data_dir
