@@ -61,7 +61,7 @@ def test_system_that_fails_one_round_has_no_result() -> None:
 
 def test_targets_selects_its_groups_once() -> None:
     rows = parse_args(["--rows", "curve", "targets", "large"]).rows
-    assert rows == ["throughput", "capacity", "latency", "large", "small", "curve"]
+    assert rows == ["cost", "capacity", "throughput", "latency", "large", "small", "curve"]
 
 
 @pytest.mark.parametrize("guess", [0, 7, 500, 9_000])
