@@ -2,7 +2,7 @@
 
 gRPC's C core accepts connections and buffers messages on its own threads. It offers no way to close a connection, to
 stop reading from one, or to see how much of a message has arrived. Clients without credentials could therefore take
-the whole connection limit and any amount of memory. The relay owns the public port and forwards bytes to the gRPC
+the whole connection limit and any amount of memory. The relay owns the public port and forwards bytes to a gRPC
 server on a loopback port. It does not interpret them, so TLS and client certificates still end in gRPC. The interceptor
 in ``limits`` tells the relay which connections have authenticated and how many bytes have arrived as whole messages.
 """
@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import math
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import cast
 
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
@@ -21,6 +21,12 @@ from durable_streams_cluster.net.listener import Acceptor, listen
 from durable_streams_cluster.net.unauthenticated import UnauthenticatedPool
 
 LOOPBACK = "127.0.0.1"
+SERVER_COUNT = 8
+"""The number of gRPC servers over which the relay spreads the connections.
+
+A ``grpc.aio`` server keeps the new calls of all its connections in one queue, and needs five iterations of the event
+loop to dispatch each. On a busy node with a single server, a call waited for 4.8 s behind another client's burst.
+"""
 READ_BYTES = 256 * KIB
 BYTES_PER_PERMIT = 8 * KIB
 """Input of an unauthenticated connection that is forwarded per permit."""
@@ -53,14 +59,17 @@ class GrpcRelay:
         """Shared by all connections. Each copies its data before the next one reads."""
         self.unfinished_bytes = 0
         """The sum of ``RelayedConnection.unfinished_bytes`` over the authenticated connections."""
+        self.connections_by_server: dict[int, int] = {}
+        """The number of connections of each gRPC server, by its loopback port."""
         self._shed: list[RelayedConnection] = []
         self._paused: set[RelayedConnection] = set()
         self._acceptors: list[Acceptor] = []
         self._timer: asyncio.TimerHandle | None = None
         self._all_closed = asyncio.Event()
 
-    async def listen(self, address: Address, server_port: int, *, reuse_port: bool = False) -> int:
-        """Relay ``address`` to the loopback port ``server_port``, and return the bound port. Raises ConfigError."""
+    async def listen(self, address: Address, server_ports: Sequence[int], *, reuse_port: bool = False) -> int:
+        """Relay ``address`` to the loopback ports ``server_ports``, and return the bound port. Raises ConfigError."""
+        self.connections_by_server = dict.fromkeys(server_ports, 0) | self.connections_by_server
         sockets = await listen(
             "grpc",
             address.host,
@@ -71,7 +80,7 @@ class GrpcRelay:
             Acceptor(
                 "grpc",
                 listener,
-                lambda: RelayedConnection(self, server_port),
+                lambda: RelayedConnection(self),
                 tls=None,
                 free_capacity=lambda: self.limits.connections - len(self.connections),
                 unauthenticated=self.unauthenticated,
@@ -104,12 +113,20 @@ class GrpcRelay:
         for connection in list(self.connections):
             connection.abort()
 
+    def add(self, connection: "RelayedConnection") -> None:
+        """Count a new connection against the limit, and assign it to the gRPC server with the fewest connections."""
+        self.connections.add(connection)
+        connection.server_port = min(self.connections_by_server, key=self.connections_by_server.__getitem__)
+        self.connections_by_server[connection.server_port] += 1
+
     def remove(self, connection: "RelayedConnection") -> None:
         """Stop counting a connection against the limit."""
         if connection.principal is not None:
             self.shares.release(connection.principal)
             connection.principal = None
-        self.connections.discard(connection)
+        if connection in self.connections:
+            self.connections.remove(connection)
+            self.connections_by_server[connection.server_port] -= 1
         self.unauthenticated.discard(connection)
         if self.by_peer.get(connection.peer) is connection:
             del self.by_peer[connection.peer]
@@ -155,6 +172,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     Attributes:
         peer: The address under which gRPC knows this connection.
+        server_port: The loopback port of the gRPC server that serves this connection.
         principal: The principal whose share the connection counts against, if any.
         unfinished_bytes: Bytes that were forwarded to gRPC and have not reached a handler as a message, plus the
             requests that the handlers of calls without credentials still hold.
@@ -163,9 +181,8 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, relay: GrpcRelay, server_port: int) -> None:
+    def __init__(self, relay: GrpcRelay) -> None:
         self._relay = relay
-        self._server_port = server_port
         self._server: asyncio.Transport | None = None
         self._connect_task: asyncio.Task[None] | None = None
         self._early_data = b""
@@ -176,6 +193,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
         self._initial_permits = relay.unauthenticated.limits.initial_permits
         self._open_calls = self._rejected_calls = 0
         self.peer = ""
+        self.server_port = 0
         self.principal: str | None = None
         self.unfinished_bytes = 0
         self.unauthenticated_calls = 0
@@ -189,7 +207,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
         if len(relay.connections) >= relay.limits.connections and not relay.unauthenticated.evict():
             self.transport.abort()
             return
-        relay.connections.add(self)
+        relay.add(self)
         relay.unauthenticated.add(self, (transport.get_extra_info("peername") or ("",))[0], self.abort)
         self._connect_task = asyncio.get_running_loop().create_task(self._connect())
 
@@ -324,7 +342,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     async def _connect(self) -> None:
         try:
-            await asyncio.get_running_loop().create_connection(lambda: _ServerSide(self), LOOPBACK, self._server_port)
+            await asyncio.get_running_loop().create_connection(lambda: _ServerSide(self), LOOPBACK, self.server_port)
         except OSError:
             self.abort()
 

@@ -30,7 +30,7 @@ from durable_streams_cluster.grpc_api.extensions import RpcHandlers, add_feature
 from durable_streams_cluster.grpc_api.handlers import StreamsHandlers
 from durable_streams_cluster.grpc_api.health import ADMIN_SERVICE, HealthService, add_standard_services
 from durable_streams_cluster.grpc_api.limits import LimitsInterceptor
-from durable_streams_cluster.grpc_api.relay import LOOPBACK, GrpcRelay
+from durable_streams_cluster.grpc_api.relay import LOOPBACK, SERVER_COUNT, GrpcRelay
 from durable_streams_cluster.grpc_api.runner import RpcRunner
 from durable_streams_cluster.grpc_api.streams_servicer import LARGE_RESPONSE_METHODS, add_streams_service
 from durable_streams_cluster.net.tls import PemBundle, TlsReloader
@@ -48,7 +48,7 @@ async def bind(
     server: grpc.aio.Server,
     name: str,
     address: Address,
-    credentials: grpc.ServerCredentials | None = None,
+    certificates: TlsReloader | None = None,
     *,
     reuse_port: bool = False,
 ) -> int:
@@ -58,7 +58,7 @@ async def bind(
         server: A server that has not been started.
         name: The listener's name, for error messages.
         address: The listen address. For port 0, the system picks a port, which is then used for all addresses.
-        credentials: None disables TLS.
+        certificates: None disables TLS.
         reuse_port: Whether other worker processes listen on the same address.
 
     Returns:
@@ -80,10 +80,10 @@ async def bind(
                     continue  # /etc/hosts may map localhost to ::1 even on a machine without IPv6.
                 raise
             target = str(Address(str(sockaddr[0]), port))
-            if credentials is None:
+            if certificates is None:
                 port = server.add_insecure_port(target)
             else:
-                port = server.add_secure_port(target, credentials)
+                port = server.add_secure_port(target, _create_credentials(certificates))
             bound_count += 1
     except (OSError, RuntimeError) as error:
         error_number = error.errno if isinstance(error, OSError) else errno.EADDRINUSE
@@ -102,8 +102,11 @@ def _probe_bind(family: int, host: object, port: int, *, reuse_port: bool) -> No
         probe.bind((host, port))
 
 
-def server_credentials(certificates: TlsReloader) -> grpc.ServerCredentials:
-    """Return TLS credentials that use the most recently loaded certificates for each new connection."""
+def _create_credentials(certificates: TlsReloader) -> grpc.ServerCredentials:
+    """Return TLS credentials that use the most recently loaded certificates for each new connection.
+
+    They can serve only one port, because they report each set of certificates once.
+    """
     current_pems = certificates.pems
 
     def fetch_if_changed() -> grpc.ServerCertificateConfiguration | None:
@@ -220,17 +223,16 @@ class GrpcServer:
             authenticator.on_change.append(streams.reauthenticate)
         self.health = HealthService(is_ready)
         self._health_task: asyncio.Task[None] | None = None
-        self._server: grpc.aio.Server | None = None
+        self._servers: list[grpc.aio.Server] = []
         self._disconnects = DisconnectGuard()
         self.port = address.port
         """The configured port; after :meth:`start`, the bound port."""
 
     async def start(self) -> None:
         """Bind and serve. Raises ConfigError if the address is unavailable."""
-        features = self._feature_services
         # The size of a feature's replies is unknown, so all of them count against the response budget.
         large_methods = LARGE_RESPONSE_METHODS | {
-            f"/{service.full_name}/{method.name}" for service in features for method in service.methods
+            f"/{service.full_name}/{method.name}" for service in self._feature_services for method in service.methods
         }
         call_limits = LimitsInterceptor(
             self._limits,
@@ -240,39 +242,10 @@ class GrpcServer:
             large_methods=large_methods,
             send_with_timeout=self.streams.follow_registry.send_with_timeout,
         )
-        # The relay enforces the connection limit. gRPC still counts an evicted connection for a moment.
-        limits = (
-            self._limits if self._relay is None else replace(self._limits, connections=2 * self._limits.connections)
-        )
-        reuse_port = self._reuse_port and self._relay is None  # The port behind a relay belongs to one process.
-        shared_address = self._shared_address if self._relay is None else None
-        server = grpc.aio.server(
-            interceptors=[call_limits],
-            options=channel_options(limits, reuse_port=reuse_port or shared_address is not None),
-            maximum_concurrent_rpcs=GRPC_CALLS,
-        )
-        service_names = [service.full_name for service in features]
-        if self._admin is not None:
-            add_admin_service(server, self._admin, self._runner)
-            service_names.insert(0, ADMIN_SERVICE)
-        elif self._gateway_admin is not None:
-            add_gateway_methods(server, self._gateway_admin, self._runner)
-        add_streams_service(server, self.streams, self._runner)
-        for service in features:
-            add_feature_service(server, service, self._feature_handlers, self._runner)
-        add_standard_services(server, self.health, service_names)
-        credentials = server_credentials(self._certificates) if self._certificates is not None else None
-        address = self._address if self._relay is None else Address(LOOPBACK, 0)
-        port = await bind(server, "grpc", address, credentials, reuse_port=reuse_port)
-        if shared_address is not None:
-            await bind(server, "grpc", shared_address, credentials, reuse_port=True)
-        self._server = server
-        await server.start()
-        if self._relay is not None:
-            if self._shared_address is not None:
-                await self._relay.listen(self._shared_address, port, reuse_port=True)
-            port = await self._relay.listen(self._address, port, reuse_port=self._reuse_port)
-        self.port = port
+        if self._relay is None:
+            self.port = await self._serve_directly(call_limits)
+        else:
+            self.port = await self._serve_behind(self._relay, call_limits)
         self._health_task = asyncio.create_task(self._supervisor.run("grpc-health", self._poll_health), name="health")
 
     async def stop(self, grace_s: float | None = None) -> None:
@@ -280,14 +253,51 @@ class GrpcServer:
         self.health.shutdown()
         if self._health_task is not None:
             self._health_task.cancel()
-        server, self._server = self._server, None
+        servers, self._servers = self._servers, []
         if self._relay is not None:
             self._relay.close_port()
-        if server is not None:
-            await server.stop(grace_s)
+        if servers:
+            await asyncio.gather(*(server.stop(grace_s) for server in servers))
             self._disconnects.is_server_stopped = True
         if self._relay is not None:
             await self._relay.stop()
+
+    async def _serve_directly(self, call_limits: LimitsInterceptor) -> int:
+        options = channel_options(self._limits, reuse_port=self._reuse_port or self._shared_address is not None)
+        server = self._create_server(call_limits, options)
+        port = await bind(server, "grpc", self._address, self._certificates, reuse_port=self._reuse_port)
+        if self._shared_address is not None:
+            await bind(server, "grpc", self._shared_address, self._certificates, reuse_port=True)
+        self._servers.append(server)
+        await server.start()
+        return port
+
+    async def _serve_behind(self, relay: GrpcRelay, call_limits: LimitsInterceptor) -> int:
+        # The relay enforces the connection limit. gRPC still counts an evicted connection for a moment.
+        options = channel_options(replace(self._limits, connections=2 * self._limits.connections))
+        server_ports = []
+        for _ in range(SERVER_COUNT):
+            server = self._create_server(call_limits, options)
+            server_ports.append(await bind(server, "grpc", Address(LOOPBACK, 0), self._certificates))
+            self._servers.append(server)
+            await server.start()
+        if self._shared_address is not None:
+            await relay.listen(self._shared_address, server_ports, reuse_port=True)
+        return await relay.listen(self._address, server_ports, reuse_port=self._reuse_port)
+
+    def _create_server(self, call_limits: LimitsInterceptor, options: Sequence[tuple[str, int]]) -> grpc.aio.Server:
+        server = grpc.aio.server(interceptors=[call_limits], options=options, maximum_concurrent_rpcs=GRPC_CALLS)
+        service_names = [service.full_name for service in self._feature_services]
+        if self._admin is not None:
+            add_admin_service(server, self._admin, self._runner)
+            service_names.insert(0, ADMIN_SERVICE)
+        elif self._gateway_admin is not None:
+            add_gateway_methods(server, self._gateway_admin, self._runner)
+        add_streams_service(server, self.streams, self._runner)
+        for service in self._feature_services:
+            add_feature_service(server, service, self._feature_handlers, self._runner)
+        add_standard_services(server, self.health, service_names)
+        return server
 
     async def _poll_health(self) -> None:
         while True:

@@ -21,7 +21,7 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.auth.factories import POLICY, SIGNING_KEY
-from tests.cluster.grpc_api.harness import grpc_node
+from tests.cluster.grpc_api.harness import ANY_PORT, grpc_node
 from tests.support.certificates import CertificateAuthority
 from tests.support.virtual_time_node import append, create
 
@@ -196,6 +196,16 @@ async def test_admin_rpcs_require_admin_scope(tmp_path: Path) -> None:
             await Admin([node.target], 5, tokens.mint(SIGNING_KEY, allow=["admin"]), tls).status()
         async with Client(node.target, token=tokens.mint(SIGNING_KEY, allow=["all:*"]), tls=tls) as client:
             await client.stream("s", content_type="text/plain").create()
+
+
+async def test_serves_tls_on_two_addresses_without_an_auth_file(tmp_path: Path) -> None:
+    office = CertificateAuthority(tmp_path)
+    certificates = TlsReloader(office.files("node"))
+    async with (
+        grpc_node(certificates=certificates, shared_address=ANY_PORT) as node,
+        Client(node.target, tls=Tls(str(office.ca))) as client,
+    ):
+        await client.stream("s", content_type="text/plain").create()
 
 
 async def test_client_certificate_authenticates_without_token(tmp_path: Path) -> None:

@@ -98,6 +98,19 @@ async def test_full_listener_evicts_unauthenticated_connections_only() -> None:
             await authenticated_head(StreamsStub(await connect()))
 
 
+async def test_call_does_not_wait_for_a_burst_on_another_connection() -> None:
+    burst_size, metadata = 300, token_metadata("read:a")
+    request = pb.HeadRequest(path="a").SerializeToString()
+    async with secured() as node, raw_grpc_connection(node.target) as flood, raw_grpc_connection(node.target) as other:
+        calls = [flood.open_call(HEAD, metadata) for _ in range(burst_size)]
+        for call in calls:
+            flood.send_message(call, request)
+        assert await flood.status(calls[0]) == OK
+        other.send_message(call := other.open_call(HEAD, metadata), request)
+        assert await other.status(call) == OK
+        assert node.world.metrics.grpc_calls["Head", "OK"] < burst_size
+
+
 async def test_principal_leaves_connections_for_others() -> None:
     async with secured(connections=2) as node, contextlib.AsyncExitStack() as stack:
         channels = [grpc.aio.insecure_channel(node.target, OWN_CONNECTION) for _ in range(2)]
