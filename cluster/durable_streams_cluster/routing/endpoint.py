@@ -3,12 +3,14 @@
 A frame is a header and a payload. The header holds the frame's kind, and the number of payload bytes that the sender
 has received since its last frame. The payload is empty, a batch of small messages, or a fragment of one large message.
 
-Messages are sent in three classes, so that a large page or append does not delay the others:
+Messages are sent in four classes, so that a large page or append does not delay the others:
 
 * *Urgent* messages, such as heartbeats and the results of writes, ignore the window.
 * *Small* messages wait only while twice the window is unacknowledged.
 * *Bulk* messages are sent in fragments while the window is open. A small message overtakes them, unless one of them has
   the same ordering key.
+* *Huge* messages are bulk messages with a queue of their own. The two queues take turns in sending a fragment, so an
+  ordinary page does not wait for a page that holds the largest append.
 
 Under normal load, the messages of one event loop iteration share one frame.
 """
@@ -18,11 +20,13 @@ import logging
 import struct
 from collections import Counter, deque
 from collections.abc import Callable, Hashable
+from enum import IntEnum
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from durable_streams_cluster.common.limits import KIB, MAX_COMMAND_BYTES, MIB
+from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS
 from durable_streams_cluster.routing.channel import Channel
 
 log = logging.getLogger(__name__)
@@ -33,6 +37,8 @@ KEEPALIVE_TICKS = 2
 """An endpoint that has sent nothing for this many ticks sends an acknowledgement."""
 FRAME_BYTES = 32 * KIB
 """Size of a fragment, and the size at which a batch is full. The narrowest supported link carries it in 0.5 s."""
+MAX_BULK_BYTES = SIZE_CLASS_LIMITS[1]
+"""A larger message is huge."""
 WINDOW_BYTES = 256 * KIB
 """Bulk messages wait while this many bytes are unacknowledged, and small messages at twice as many."""
 MAX_UNACKNOWLEDGED_BYTES = 16 * MIB
@@ -42,12 +48,48 @@ MAX_BACKLOG_BYTES = MIB
 MAX_MESSAGE_BYTES = MAX_COMMAND_BYTES + 4 * MIB
 """Maximum size of a message. It fits the largest command, and a page that holds the largest append."""
 
-_BATCH, _FRAGMENT, _LAST_FRAGMENT, _ACKNOWLEDGEMENT = range(1, 5)
+_BATCH, _FRAGMENT, _LAST_FRAGMENT, _ACKNOWLEDGEMENT, _HUGE_FRAGMENT, _LAST_HUGE_FRAGMENT = range(1, 7)
 _HEADER = struct.Struct("!BI")
 _ARRAY_HEADER = struct.Struct("!BH")
 _MSGPACK_ARRAY16 = 0xDC
 
 MessageT = TypeVar("MessageT")
+
+
+class MessageClass(IntEnum):
+    """The class of a message that is not urgent. Each class has its own backlog."""
+
+    SMALL = 0
+    BULK = 1
+    HUGE = 2
+
+
+class _FragmentQueue:
+    """The messages of one class that are sent in fragments."""
+
+    def __init__(self, fragment_kind: int, last_fragment_kind: int) -> None:
+        self._kinds = (fragment_kind, last_fragment_kind)
+        self.messages: deque[tuple[bytes, Hashable]] = deque()
+        self.keys: Counter[Hashable] = Counter()
+        self.backlog_bytes = 0
+        """The size of the queued messages, including those that will move here from ``Endpoint._queue``."""
+        self._position = 0
+        """The bytes of the first message that have been sent."""
+
+    def pop_fragment(self) -> tuple[int, bytes]:
+        """Remove the next fragment, and return its frame kind and its payload."""
+        message, key = self.messages[0]
+        fragment = message[self._position : self._position + FRAME_BYTES]
+        self._position += len(fragment)
+        is_last = self._position == len(message)
+        if is_last:
+            self.messages.popleft()
+            self._position = 0
+            self.backlog_bytes -= len(message)
+            self.keys[key] -= 1
+            if not self.keys[key]:
+                del self.keys[key]
+        return self._kinds[is_last], fragment
 
 
 def call_at_next_tick(callback: Callable[[], None]) -> asyncio.TimerHandle:
@@ -82,17 +124,16 @@ class Endpoint(Generic[MessageT]):
         self._urgent: list[bytes] = []
         self._urgent_bytes = 0
         self._queue: deque[tuple[bytes, Hashable]] = deque()
-        """Messages and their ordering keys. A bulk message moves to ``_bulk`` once it is at the front."""
-        self._bulk: deque[tuple[bytes, Hashable]] = deque()
-        self._bulk_keys: Counter[Hashable] = Counter()
-        self._bulk_position = 0
-        """The bytes of the first bulk message that have been sent."""
-        self._small_bytes = self._bulk_bytes = 0
-        """The queued bytes of each class."""
+        """Messages and their ordering keys. A larger message moves to the queue of its class once it is first."""
+        self._small_bytes = 0
+        self._bulk = _FragmentQueue(_FRAGMENT, _LAST_FRAGMENT)
+        self._huge = _FragmentQueue(_HUGE_FRAGMENT, _LAST_HUGE_FRAGMENT)
+        self._turns: deque[_FragmentQueue] = deque()
+        """The fragment queues that have messages, in the order in which they send."""
         self._unacknowledged_bytes = 0
         self._bytes_to_acknowledge = 0
-        self._fragments: list[bytes | memoryview] = []
-        self._fragment_bytes = 0
+        self._fragments: dict[bool, list[bytes | memoryview]] = {False: [], True: []}
+        """The fragments that have arrived, by whether they belong to a huge message."""
 
     # -------------------------------------------------------------------------------------------------- subclass hooks
 
@@ -118,7 +159,7 @@ class Endpoint(Generic[MessageT]):
         """
         self._queue.append((message, key))
         if len(message) > FRAME_BYTES:
-            self._bulk_bytes += len(message)
+            self._queue_for_size(len(message)).backlog_bytes += len(message)
         else:
             self._small_bytes += len(message)
             if defer and self._small_bytes < FRAME_BYTES:
@@ -129,7 +170,7 @@ class Endpoint(Generic[MessageT]):
 
     def flush_soon(self) -> None:
         """Send the queued messages in the next iteration of the event loop, as far as the window allows."""
-        if (self._queue or self._bulk) and not self._is_flush_scheduled:
+        if (self._queue or self._turns) and not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)
 
@@ -149,14 +190,20 @@ class Endpoint(Generic[MessageT]):
         """The total size of the queued small messages."""
         return self._small_bytes
 
-    def is_bulk(self, size: int, key: Hashable) -> bool:
-        """Return whether a message of this size and ordering key would queue with the bulk messages."""
-        return size > FRAME_BYTES or key in self._bulk_keys
+    def classify(self, size: int, key: Hashable) -> MessageClass:
+        """Return the class of a message, which is at least that of the queued messages with the same ordering key."""
+        if size > MAX_BULK_BYTES or key in self._huge.keys:
+            return MessageClass.HUGE
+        return MessageClass.BULK if size > FRAME_BYTES or key in self._bulk.keys else MessageClass.SMALL
 
     def has_capacity(self, size: int, key: Hashable) -> bool:
         """Return whether the backlog is short enough to add a message of about ``size`` bytes."""
-        is_bulk = size > FRAME_BYTES or key in self._bulk_keys
-        return (self._bulk_bytes if is_bulk else self._small_bytes) < MAX_BACKLOG_BYTES
+        if size <= FRAME_BYTES and not self._turns:  # The common case.
+            return self._small_bytes < MAX_BACKLOG_BYTES
+        if size > MAX_BULK_BYTES and key in self._bulk.keys:
+            return False  # The message would have to follow its predecessor into the bulk queue, and block that queue.
+        backlogs = (self._small_bytes, self._bulk.backlog_bytes, self._huge.backlog_bytes)
+        return backlogs[self.classify(size, key)] < MAX_BACKLOG_BYTES
 
     def close(self, reason: str) -> None:
         """Send the urgent messages, drop the others, and close the link."""
@@ -166,55 +213,63 @@ class Endpoint(Generic[MessageT]):
             self._send_batch(self._urgent)
         self.close_reason = reason
         self._timer.cancel()
-        for buffer in (self._urgent, self._queue, self._bulk, self._fragments):
+        for buffer in (self._urgent, self._queue, self._turns, self._bulk.messages, self._huge.messages):
             buffer.clear()
+        self._fragments.clear()
         self._channel.close()
         self.on_link_closed(reason)
 
     def _flush(self) -> None:
         self._is_flush_scheduled = False
-        queue, bulk_keys = self._queue, self._bulk_keys
+        queue, turns = self._queue, self._turns
         batch, size = self._urgent, self._urgent_bytes
         self._urgent, self._urgent_bytes = [], 0
         while self.close_reason is None:
             while queue and size < FRAME_BYTES and self._unacknowledged_bytes < 2 * WINDOW_BYTES:
-                message, key = entry = queue.popleft()
+                message, key = queue.popleft()
                 length = len(message)
-                if length <= FRAME_BYTES:
+                if length > FRAME_BYTES or (turns and self.classify(length, key) is not MessageClass.SMALL):
+                    self._move_to_fragment_queue(message, key)
+                else:
                     self._small_bytes -= length
-                    if key not in bulk_keys:
-                        batch.append(message)
-                        size += length
-                        continue
-                    self._bulk_bytes += length
-                self._bulk.append(entry)
-                bulk_keys[key] += 1
+                    batch.append(message)
+                    size += length
             if batch:
                 self._send_batch(batch)
             # If small messages alone keep the window closed, alternate with them, so that bulk messages do not starve.
-            if self._bulk and (self._unacknowledged_bytes < WINDOW_BYTES or (batch and queue)):
+            if turns and (self._unacknowledged_bytes < WINDOW_BYTES or (batch and queue)):
                 self._send_fragment()
             elif not (batch and queue):
-                self.on_flushed(self._small_bytes + self._bulk_bytes)
+                self.on_flushed(self._small_bytes + self._bulk.backlog_bytes + self._huge.backlog_bytes)
                 return
             batch, size = [], 0
 
     def _send_batch(self, messages: list[bytes]) -> None:
         self._send_frame(_BATCH, _ARRAY_HEADER.pack(_MSGPACK_ARRAY16, len(messages)) + b"".join(messages))
 
+    def _queue_for_size(self, size: int) -> _FragmentQueue:
+        return self._huge if size > MAX_BULK_BYTES else self._bulk
+
+    def _move_to_fragment_queue(self, message: bytes, key: Hashable) -> None:
+        """Add a message to the queue that holds earlier messages with its key, or else to the queue for its size."""
+        size = len(message)
+        if size <= FRAME_BYTES:
+            self._small_bytes -= size
+        else:
+            self._queue_for_size(size).backlog_bytes -= size
+        target = next((queue for queue in self._turns if key in queue.keys), self._queue_for_size(size))
+        if not target.messages:
+            self._turns.append(target)
+        target.messages.append((message, key))
+        target.keys[key] += 1
+        target.backlog_bytes += size
+
     def _send_fragment(self) -> None:
-        message, key = self._bulk[0]
-        fragment = message[self._bulk_position : self._bulk_position + FRAME_BYTES]
-        self._bulk_position += len(fragment)
-        is_last = self._bulk_position == len(message)
-        if is_last:
-            self._bulk.popleft()
-            self._bulk_position = 0
-            self._bulk_bytes -= len(message)
-            self._bulk_keys[key] -= 1
-            if not self._bulk_keys[key]:
-                del self._bulk_keys[key]
-        self._send_frame(_LAST_FRAGMENT if is_last else _FRAGMENT, fragment)
+        queue = self._turns.popleft()
+        kind, fragment = queue.pop_fragment()
+        if queue.messages:
+            self._turns.append(queue)
+        self._send_frame(kind, fragment)
 
     def _send_frame(self, kind: int, payload: bytes) -> None:
         header = _HEADER.pack(kind, self._bytes_to_acknowledge)
@@ -261,23 +316,24 @@ class Endpoint(Generic[MessageT]):
         """Return the message that a frame other than a batch completes, if any."""
         if kind == _ACKNOWLEDGEMENT:
             return []
-        self._fragment_bytes += len(payload)
-        if kind not in (_FRAGMENT, _LAST_FRAGMENT) or (kind == _FRAGMENT and len(payload) < FRAME_BYTES):
+        is_last = kind in (_LAST_FRAGMENT, _LAST_HUGE_FRAGMENT)
+        if not is_last and (kind not in (_FRAGMENT, _HUGE_FRAGMENT) or len(payload) != FRAME_BYTES):
             raise ValueError(f"invalid frame of kind {kind}")
-        if self._fragment_bytes > MAX_MESSAGE_BYTES:
+        fragments = self._fragments[kind in (_HUGE_FRAGMENT, _LAST_HUGE_FRAGMENT)]
+        if len(fragments) * FRAME_BYTES + len(payload) > MAX_MESSAGE_BYTES:
             raise ValueError(f"message is larger than {MAX_MESSAGE_BYTES} bytes")
-        self._fragments.append(payload)
-        if kind == _FRAGMENT:
+        fragments.append(payload)
+        if not is_last:
             return []
-        data = b"".join([_ARRAY_HEADER.pack(_MSGPACK_ARRAY16, 1), *self._fragments])
-        self._fragments, self._fragment_bytes = [], 0
+        data = b"".join([_ARRAY_HEADER.pack(_MSGPACK_ARRAY16, 1), *fragments])
+        fragments.clear()
         messages: list[MessageT] = self._decode(data)
         return messages
 
     def _tick(self) -> None:
         self._timer = call_at_next_tick(self._tick)
         self.silent_ticks += 1
-        self._blocked_ticks = self._blocked_ticks + 1 if self._queue or self._bulk else 0
+        self._blocked_ticks = self._blocked_ticks + 1 if self._queue or self._turns else 0
         if max(self.silent_ticks, self._blocked_ticks) * TICK_S > self._timeout_s:
             self.close(f"no response for {self._timeout_s:g} s")
             return

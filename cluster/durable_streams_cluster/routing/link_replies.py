@@ -10,7 +10,7 @@ from durable_streams_cluster.api.interface import Page, ReadRejected
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.common.work_queue import WorkQueue
-from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, Endpoint
+from durable_streams_cluster.routing.endpoint import MAX_MESSAGE_BYTES, Endpoint, MessageClass
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 log = logging.getLogger(__name__)
@@ -23,8 +23,8 @@ class ReplyThrottle:
         self.link = link
         self.budget = budget
         self.metrics = metrics
-        self._queues = {is_bulk: WorkQueue() for is_bulk in (False, True)}
-        """The queues in which responses wait while the backlog is full: one for small messages, one for bulk ones."""
+        self._queues = {message_class: WorkQueue() for message_class in MessageClass}
+        """The queues in which responses wait while the backlog of their class is full."""
         self._backlog_bytes = 0
         """The queued bytes that are charged to the response budget."""
         self._backlog_shrank = asyncio.Event()
@@ -46,7 +46,7 @@ class ReplyThrottle:
         """Send a message once the link has capacity for it. Messages that have to wait are sent in turn."""
         link, size = self.link, len(message)
         if not link.has_capacity(size, request_id):
-            async with self._queues[link.is_bulk(size, request_id)].permit(size):
+            async with self._queues[link.classify(size, request_id)].permit(size):
                 await self.wait_for_capacity(size, request_id)
         link.send(message, request_id)
 
@@ -65,7 +65,7 @@ class ReplyThrottle:
             size = result.size
             if not link.has_capacity(size, request_id):
                 del result
-                async with self._queues[link.is_bulk(size, request_id)].permit(size):
+                async with self._queues[link.classify(size, request_id)].permit(size):
                     await self.wait_for_capacity(size, request_id)
                     result = await read(budget.capped_page_bytes(max_bytes or 0))
         if isinstance(result, Page):

@@ -5,13 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from durable_streams_cluster.api.interface import OffsetSentinel
+from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import current_principal
-from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.streams.outcomes import Appended
 from tests.cluster.routing.link_fixture import running_link
 from tests.support.principals import acting_as
-from tests.support.virtual_time_node import append, settle, start_node
+from tests.support.virtual_time_node import append, create, settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -51,6 +52,30 @@ async def test_reply_does_not_wait_for_the_backlog_of_another_principal() -> Non
             await link.client.read("s", START)
         assert sum(read.done() for read in flood) < len(flood) // 2
         await asyncio.gather(*flood)
+
+
+async def test_ordinary_page_overtakes_a_huge_one() -> None:
+    async with running_link() as link:
+        await link.client.submit(append("s", bytes(512 * KIB)))
+        await link.client.submit(create("huge"))
+        await link.client.submit(append("huge", bytes(8 * MIB)))
+        link.channels["a"].other.delay_s = 0.05
+        huge = asyncio.create_task(link.client.read("huge", START))
+        await asyncio.sleep(0.2)
+        ordinary = await link.client.read("s", START)
+        assert not huge.done()
+        assert [page.size for page in (ordinary, await huge) if isinstance(page, Page)] == [512 * KIB, 8 * MIB]
+
+
+async def test_appends_of_all_sizes_to_one_stream_stay_in_order() -> None:
+    sizes = [3 * MIB, 100 * KIB, 1, 100 * KIB + 1, 3 * MIB + 1, 2]
+    async with running_link() as link:
+        for rotation in range(len(sizes)):
+            writes = [link.client.submit(append("s", bytes(size))) for size in sizes[rotation:] + sizes[:rotation]]
+            results = await asyncio.gather(*writes)
+            tails = [result.next_offset.position for result in results if isinstance(result, Appended)]
+            assert tails == sorted(tails)
+            assert len(tails) == len(sizes)
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
