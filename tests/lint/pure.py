@@ -43,7 +43,7 @@ PURE_MODULES = frozenset(
 # Pure classes and functions in modules that also perform I/O. What they use of their own module is checked too.
 PURE_DEFINITIONS = {
     f"{CLUSTER}.features.subscriptions.signing": "StoredKey Key",
-    f"{CLUSTER}.http_api.pages": "response_head content listing",
+    f"{CLUSTER}.http_api.pages": "response_head serialize_head content listing",
     f"{CLUSTER}.transport.connection": "encode_frame encode_payload_frames FrameDecoder",
     f"{CLIENT}.cli.admin": "build_bundle",
     f"{CLIENT}.cli.bench": "format_table format_json",

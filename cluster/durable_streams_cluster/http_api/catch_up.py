@@ -55,17 +55,20 @@ class CatchUpReads:
         self.renderer = PageRenderer()
         self._cache_all_pages = cache_all_pages
 
-    def response_nowait(self, result: Page | ReadRejected, read: ReadRequest) -> Response | None:
-        """Return the response for the result of the first read, or None if it needs :meth:`response`."""
-        if not isinstance(result, Page):
-            return responses.from_read_rejection(result)
-        if not (result.up_to_date or read.is_paged):
+    def serialize_nowait(self, page: Page, read: ReadRequest) -> tuple[bytes, bytes] | None:
+        """Return the header lines and the body of a 200 response, or None if the page needs :meth:`response`.
+
+        ``page`` is the result of a read from an offset or from -1. Raises Overloaded.
+        """
+        if not page.up_to_date or read.if_none_match is not None or needs_offsets(page):
             return None
-        size = result.size
-        if _is_slow_to_render(result) or codings.negotiate(read.accept_encoding, size) is not None:
+        size = page.size
+        if codings.negotiate(read.accept_encoding, size) is not None:
             return None
         self.budget.check(size)
-        return self._page_response(result, read)
+        self.metrics.read_bytes += size
+        body, wall_ms = page.content, self.clock.wall_ms()
+        return pages.serialize_head(page, read, wall_ms, len(body), cache_all_pages=self._cache_all_pages), body
 
     async def response(self, path: str, read: ReadRequest, page: Page | ReadRejected | None = None) -> Response:
         """Return the response, which has ``send_body`` if it spans pages. Raises ClusterError or BadRequest.

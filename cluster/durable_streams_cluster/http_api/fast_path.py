@@ -4,7 +4,8 @@ ASGI runs each request in a task, through five coroutines. For a small append th
 HTTP, although the request waits only for its outcome. ``http_server`` therefore offers every completely received
 request to the application's ``begin`` method first, and falls back to ASGI if that declines.
 
-The ASGI path calls :meth:`FastPath.complete_append` and ``CatchUpReads`` too, so both paths respond identically.
+The ASGI path calls :meth:`FastPath.complete_append` and ``CatchUpReads`` too, so both paths respond identically. Only
+the most common response to an append and to a read is serialized directly, without a list of headers.
 """
 
 import asyncio
@@ -62,8 +63,8 @@ class FastRequest(Protocol):
         """Send a complete response, framed by its headers. Do nothing if the client has disconnected."""
         ...
 
-    def acknowledge(self, status: int, header_lines: bytes) -> None:
-        """Send a response without content: the ``COMMON`` headers, then ``header_lines``, which are not checked."""
+    def respond_serialized(self, status: int, header_lines: bytes, body: bytes = b"") -> None:
+        """Send the ``COMMON`` headers, then ``header_lines``, which are not checked, and the body that they frame."""
         ...
 
     async def run_asgi(self, app: Callable[[Scope, Receive, Send], Awaitable[None]]) -> None:
@@ -169,7 +170,7 @@ class FastPath:
         if type(result) is Appended and not (result.closed or result.duplicate) and command.if_match is None:
             status, header_lines = responses.serialize_stored(result)
             self._metrics.count_http_append(status, size)
-            request.acknowledge(status, header_lines)
+            request.respond_serialized(status, header_lines)
             return
         try:
             response = self.complete_append(unwrap_result(result), command, request.headers, size)
@@ -210,15 +211,17 @@ class FastPath:
             return False
         try:
             self._auth.charge(principal, requests=1)
-            result = None
-            if read.limit is None and isinstance(read.at, (Offset, OffsetSentinel)):
-                result = self._streams.read_nowait(path, read.at, self._budget.page_bytes())
-            response = None if result is None else self._catch_up.response_nowait(result, read)
+            at, result, response = read.at, None, None
+            if read.limit is None and (type(at) is Offset or at is OffsetSentinel.START):
+                result = self._streams.read_nowait(path, at, self._budget.page_bytes())
+            if type(result) is Page:
+                response = self._catch_up.serialize_nowait(result, read)
         except Exception as error:
             self._fail_read(request, error)
             return True
         if response is not None:
-            self._respond(request, "GET", response)
+            self._metrics.count_request("GET", 200)
+            request.respond_serialized(200, *response)
             self._record_read_latency(started_ns)
             return True
         task = asyncio.ensure_future(self._read_and_respond(request, path, read, result, started_ns))

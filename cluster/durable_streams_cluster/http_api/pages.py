@@ -21,6 +21,11 @@ from durable_streams_cluster.http_api.responses import Response
 INLINE_RENDER_BYTES = 192 * 1024
 """A page up to this size is rendered by its first reader without yielding, in a few milliseconds."""
 
+_HEAD_TEMPLATE = b"%b: %b\r\n" % SANDBOX + (
+    b"stream-next-offset: %b\r\nstream-up-to-date: true\r\n%betag: %b\r\ncache-control: %b\r\n"
+    b"content-type: %b\r\nvary: %b\r\ncontent-length: %d\r\n"
+)
+
 MAX_RENDERS = 2
 """Maximum number of concurrent renders per size class. Each takes one step per event loop iteration."""
 
@@ -87,6 +92,23 @@ def response_head(
     if vary := caching.VARY[request.is_private and not from_now, is_negotiated]:
         headers.append((b"vary", vary))
     return Response(status, headers)
+
+
+def serialize_head(page: Page, request: ReadRequest, wall_ms: int, body_size: int, *, cache_all_pages: bool) -> bytes:
+    """Serialize the headers, other than ``COMMON``, of the most common response to a catch-up read.
+
+    The request is unconditional and starts at an offset or at -1. The page reaches the tail and is not compressed. The
+    result must match :func:`response_head`, which handles all cases but takes 40,000 more instructions with its framing.
+    """
+    return _HEAD_TEMPLATE % (
+        page.next,
+        b"stream-closed: true\r\n" if page.closed else b"",
+        caching.etag(page),
+        caching.cache_control(page, request, wall_ms, cache_all_pages=cache_all_pages),
+        page.content_type.encode(),  # It was validated when the stream was created, so it has no line break.
+        caching.VARY[request.is_private, True],
+        body_size,
+    )
 
 
 def content(page: Page) -> bytes:

@@ -87,8 +87,8 @@ class _TracedRequest:
         self._request.cancel_on_disconnect(task)
         task.add_done_callback(lambda _: self._span.end() if self._span.is_recording() else None)
 
-    def acknowledge(self, status: int, header_lines: bytes) -> None:
-        self._request.acknowledge(status, header_lines)
+    def respond_serialized(self, status: int, header_lines: bytes, body: bytes = b"") -> None:
+        self._request.respond_serialized(status, header_lines, body)
         _record_status(self._span, status)
         self._span.end()
 

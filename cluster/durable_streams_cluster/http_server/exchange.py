@@ -45,6 +45,7 @@ _random = SystemRandom()
 
 _COMMON_FIRST, _COMMON_COUNT = COMMON[0], len(COMMON)
 _VARY_BY_ORIGIN = b"vary: origin\r\n"
+_VARY_LINE = re.compile(rb"\nvary: [^\r]*")
 
 _log = logging.getLogger(__name__)
 
@@ -86,6 +87,7 @@ class ResponseState:
         self.coalescer = WriteCoalescer()
         self.common_lines = _serialize(COMMON if origins is None else restrict_origin(COMMON, origins, None))
         """The serialized ``COMMON`` headers for a request without a listed origin."""
+        self.varies_by_origin = origins is not None
         self.common_lines_by_origin: dict[bytes | None, bytes] = (
             {origin: _serialize(restrict_origin(COMMON, origins, origin)) for origin in origins} if origins else {}
         )
@@ -260,18 +262,24 @@ class Exchange(msgspec.Struct, eq=False):
         else:
             self._write(body, more_body=False)
 
-    def acknowledge(self, status: int, header_lines: bytes) -> None:
-        """Send a response without content, from serialized headers; see ``FastRequest``."""
+    def respond_serialized(self, status: int, header_lines: bytes, body: bytes = b"") -> None:
+        """Send a complete response from serialized headers; see ``FastRequest``."""
         if self.disconnected:
             return
         state = self.state
-        common = self._common_headers() if state.common_lines_by_origin else state.common_lines
+        common = state.common_lines
+        if state.varies_by_origin:
+            common = self._common_headers()
+            if header_lines.find(b"\nvary: ") >= 0:  # Some caches read only one Vary line.
+                common = common.replace(_VARY_BY_ORIGIN, b"")
+                header_lines = _VARY_LINE.sub(rb"\g<0>, origin", header_lines)
         end = b"\r\n" if self.keep_alive else b"connection: close\r\n\r\n"
-        state.coalescer.write(
-            self.transport, b"".join((STATUS_LINE[status], state.date_line, common, header_lines, end))
-        )
-        if not self.keep_alive:
+        parts = (STATUS_LINE[status], state.date_line, common, header_lines, end, body)
+        if self.keep_alive and len(body) <= MAX_COALESCED_BYTES:
+            state.coalescer.write(self.transport, b"".join(parts))
+        else:
             state.coalescer.flush()
+            self.transport.writelines([part for part in parts if part])
         self.response_started = True
         self._complete()
 
@@ -306,7 +314,7 @@ class Exchange(msgspec.Struct, eq=False):
         common = b""
         if headers and headers[0] is _COMMON_FIRST:  # The list starts with the preserialized ``COMMON`` headers.
             common, headers = self._common_headers(), headers[_COMMON_COUNT:]
-        if common.find(_VARY_BY_ORIGIN) >= 0:
+        if common and self.state.varies_by_origin:
             common = common.replace(_VARY_BY_ORIGIN, b"")
             add_vary(headers, b"origin")
         closing = False

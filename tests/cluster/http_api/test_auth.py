@@ -218,7 +218,7 @@ class FakeFastRequest:
     def respond(self, status: int, *_: object) -> None:
         self.statuses.append(status)
 
-    def acknowledge(self, status: int, _: bytes) -> None:
+    def respond_serialized(self, status: int, _: bytes, body: bytes = b"") -> None:
         self.respond(status)
 
     def fail(self, error: Exception) -> None:

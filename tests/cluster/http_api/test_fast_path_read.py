@@ -67,11 +67,11 @@ class FastPathWorld(World):
 
 
 @contextlib.asynccontextmanager
-async def serve_fast_path() -> AsyncIterator[FastPathWorld]:
+async def serve_fast_path(origins: frozenset[bytes] | None = None) -> AsyncIterator[FastPathWorld]:
     """Serve an application that has cached the stream path. The first request to a path always uses ASGI."""
     streams, metrics = FakeStreamService(), Metrics()
     app = http_app(cast("Any", streams), Limits(), ManualClock(), metrics)
-    async with serving(app, Limits()) as world:
+    async with serving(app, Limits(), origins) as world:
         fast_path_world = cast("FastPathWorld", world)
         fast_path_world.streams, fast_path_world.metrics = streams, metrics
         client = await world.connect()
@@ -123,6 +123,17 @@ async def test_response_matches_asgi_path() -> None:
                     await wait_until(lambda: bool(world.server.state.tasks))
                     responses.append(await round_trip(clients[2], b"x"))
                     assert responses == [responses[0]] * 5
+
+
+@pytest.mark.parametrize("origins", [None, frozenset(), frozenset({b"https://a"})])
+async def test_serialized_response_matches_the_general_one(origins: frozenset[bytes] | None) -> None:
+    async with serve_fast_path(origins) as world:
+        for world.streams.result in (page(b"one"), page(bytes(100_000), closed=True)):
+            for extra_headers in ("origin: https://a\r\n", "cookie: a=b\r\n", "connection: close\r\n"):
+                responses = []
+                for world.streams.is_synchronous in (True, False):
+                    responses.append(await round_trip(await world.connect(), get(extra_headers=extra_headers)))
+                assert responses[0] == responses[1]
 
 
 async def test_synchronous_read_needs_no_task_and_is_counted() -> None:
