@@ -98,7 +98,7 @@ def serialize_head(page: Page, request: ReadRequest, wall_ms: int, body_size: in
     """Serialize the headers, other than ``COMMON``, of the most common response to a catch-up read.
 
     The request is unconditional and starts at an offset or at -1. The page reaches the tail and is not compressed. The
-    result must match :func:`response_head`, which handles all cases but takes 40,000 more instructions with its framing.
+    result must match :func:`response_head`, which handles all cases but takes 40,000 more instructions.
     """
     return _HEAD_TEMPLATE % (
         page.next,
