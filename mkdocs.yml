@@ -117,6 +117,7 @@ nav:
       - reference/settings.md
       - reference/cli.md
       - reference/http.md
+      - reference/multiplexed-reads.md
       - reference/http-operations.md
       - reference/errors.md
       - reference/limits.md

@@ -5,7 +5,8 @@ replicated ``Outcome``, which includes rejections. Reads return a page or a reje
 serve at present raises ``ClusterError``.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from enum import Enum
 from typing import Protocol, Self
 
@@ -179,6 +180,8 @@ class StreamInfo(msgspec.Struct, frozen=True):
     """The public metadata of a stream (PROTOCOL 5.5)."""
 
     path: str
+    stream_id: str
+    """The same as ``Page.stream_id``."""
     content_type: str
     first_offset: Offset
     """The first retained offset."""
@@ -235,6 +238,30 @@ class Listing(msgspec.Struct, frozen=True):
             for stream in self.streams
         ]
         return Listing(streams, self.next)
+
+
+class ListingChanges(msgspec.Struct, frozen=True):
+    """The paths of the streams that one shard has created or deleted up to an index of its log."""
+
+    index: int
+    paths: list[str] | None
+    """It may include earlier changes. None if the changes are unknown, so that the caller must read the listing."""
+
+
+@dataclass(frozen=True, eq=False)
+class PrefixShard:
+    """The streams that one shard has under a prefix.
+
+    Attributes:
+        list_streams: Takes ``after`` and ``limit``, as ``StreamService.list_streams`` does.
+        wait_for_changes: Takes the index of its previous result, and waits until there are later changes or some
+            seconds have passed. Given None, it returns the current index at once. It omits internal streams.
+        owns: Returns whether a path belongs to this shard.
+    """
+
+    list_streams: Callable[[str, int], Awaitable[Listing]]
+    wait_for_changes: Callable[[int | None], Awaitable[ListingChanges]]
+    owns: Callable[[str], bool] = lambda _path: True
 
 
 class Watch(Protocol):
@@ -364,6 +391,10 @@ class StreamService(ReadSource, Protocol):
         If ``forks_of`` is set, only the direct and indirect forks of that path are listed, even if the streams between
         them are deleted. A page may then end early, or be empty, although more follow.
         """
+        ...
+
+    def prefix_shards(self, prefix: str) -> Sequence[PrefixShard]:
+        """Return the shards that may have streams under ``prefix``. ``api.prefix_watch`` follows them."""
         ...
 
     def read_nowait(

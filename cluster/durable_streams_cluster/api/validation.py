@@ -21,6 +21,7 @@ from durable_streams_cluster.common.limits import (
     MAX_SAFE_INTEGER,
     MAX_TTL_S,
     MIN_LEASE_MS,
+    RESERVED_PREFIX,
     Limits,
 )
 from durable_streams_cluster.common.text import truncate
@@ -105,6 +106,17 @@ def validate_path(path: str, field: str, max_bytes: int, *, by_gateway: bool = F
     if segments[0] == "__ds" and (not by_gateway or path == DIRECTORY_STREAM):
         raise BadRequest(field, "begins with __ds, which is reserved for control APIs", "not_found")
     return path
+
+
+def validate_prefix(prefix: str, field: str, max_bytes: int) -> str:
+    """Validate the start of the paths that a client watches. It may be empty, and may end within a segment."""
+    if len(prefix.encode()) > max_bytes:
+        raise path_too_long(field, max_bytes)
+    if has_control_char(prefix):
+        raise BadRequest(field, "has a control character")
+    if prefix.startswith(RESERVED_PREFIX):
+        raise BadRequest(field, "begins with __ds, which is reserved for control APIs", "not_found")
+    return prefix
 
 
 def path_too_long(field: str, max_bytes: int) -> BadRequest:

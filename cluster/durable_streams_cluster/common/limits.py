@@ -171,6 +171,10 @@ def grpc_connections(connections: int) -> int:
 
 GRPC_CALLS = 10_000
 """Maximum number of concurrent calls on the client gRPC listener."""
+MAX_READS_PER_NODE = 20_000
+"""Maximum number of live reads in all ``Follow`` calls of a process, and separately in all its multiplexed reads."""
+MAX_ANONYMOUS_READS = 500
+"""The same limit for all callers without credentials. Beyond it, each of their ``Follow`` calls can still have one."""
 
 
 @dataclass(frozen=True, slots=True)

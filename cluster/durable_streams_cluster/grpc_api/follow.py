@@ -21,7 +21,7 @@ from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Princ
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
-from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
+from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, MIB, Limits, transfer_time_s
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
 from durable_streams_cluster.grpc_api.errors import encode_error, encode_rejection
@@ -30,9 +30,6 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 MAX_READS_PER_CALL = 10_000
-MAX_READS_PER_NODE = 20_000
-MAX_ANONYMOUS_READS = 500
-"""Maximum number of reads of all callers without credentials. Beyond it, each of their calls can still have one."""
 DEFAULT_WINDOW_BYTES = MIB
 MAX_QUEUE_BYTES = MIB
 """A queue adds no page while this many of its bytes are unsent."""

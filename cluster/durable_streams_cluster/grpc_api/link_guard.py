@@ -5,7 +5,7 @@ assumes to be in range. The guard admits only what a client's request can produc
 not parse bodies again: the gateway has done that, and its token may replace any stream anyway.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -15,6 +15,7 @@ from durable_streams_cluster.api.interface import (
     Listing,
     OffsetSentinel,
     Page,
+    PrefixShard,
     ReadRejected,
     ReadStart,
     StreamInfo,
@@ -140,6 +141,10 @@ class LinkGuard:
         return await self._streams.list_streams(
             prefix, after, codec.validate_list_request(prefix, after, limit), forks_of
         )
+
+    def prefix_shards(self, prefix: str) -> Sequence[PrefixShard]:
+        """Return the link's shard."""
+        return self._streams.prefix_shards(validation.validate_prefix(prefix, "prefix", self._limits.max_path_bytes))
 
     async def read(
         self,

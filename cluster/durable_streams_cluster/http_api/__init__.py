@@ -5,6 +5,7 @@ Modules:
     fast_path: Small appends and catch-up reads without an ASGI task.
     catch_up: Catch-up reads, which are streamed to the tail page by page.
     live, push: Long-poll and SSE reads, and direct delivery to the readers at a stream's tail.
+    multiplex: Many streams and prefixes in one SSE response.
     event_source: Event IDs and automatic reconnection for a browser's ``EventSource`` (pure).
     cors: The response headers for a list of allowed origins (pure).
     auth: Authentication of requests.

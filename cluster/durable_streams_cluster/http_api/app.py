@@ -49,7 +49,9 @@ from durable_streams_cluster.http_api.extensions import (
 from durable_streams_cluster.http_api.fast_path import INLINE_DECODE_BYTES, FastPath
 from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.live import LiveReads
-from durable_streams_cluster.http_api.metering import RequestMeter
+from durable_streams_cluster.http_api.metering import RequestMeter, mark_live_read
+from durable_streams_cluster.http_api.multiplex import request as multiplex_request
+from durable_streams_cluster.http_api.multiplex.response import MultiplexedReads
 from durable_streams_cluster.http_api.openapi.document import OpenApiDocument
 from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
@@ -153,6 +155,9 @@ class HttpApp:
         """The fast-path entry point; see ``FastPath.begin``."""
         self.live = LiveReads(streams, self.budget, limits, clock, rng, metrics, cache_all_pages=cache_all_pages)
         auth.on_change(self.live.reauthenticate)
+        self._multiplexed = MultiplexedReads(
+            streams=streams, serve_read=self._serve_inner_read, auth=auth, budget=budget, limits=limits, clock=clock
+        )
         all_routes = [extension(self) for extension in extensions]
         self._apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
         self._views = {name: view for routes in all_routes for name, view in routes.views.items()}
@@ -162,13 +167,15 @@ class HttpApp:
         self._stream_api = HttpApi(
             routes={
                 "stream.append": self._update_route("append", self._append, *TAIL_CONDITIONS.headers),
-                "stream.read": Route(_require("read"), self._read),
+                "stream.read": Route(_require("read"), self._read, is_multiplexable=True),
                 "stream.create": Route(self._authorize_create, self._create, conditions=Conditions(["If-None-Match"])),
                 "stream.head": Route(_require("read"), self._head),
                 "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
                 "stream.renew_lease": self._update_route("append", self._renew_lease),
                 "stream.delete": self._update_route("delete", self._delete),
                 "stream.list": Route(_authorize_list, self._list),
+                # Its streams and prefixes are authorized one by one.
+                "stream.multiplex": Route(lambda _request, _path, _principal: None, self._multiplex),
             },
             resolve=self._resolve_stream_route,
         )
@@ -181,6 +188,7 @@ class HttpApp:
 
     def drain(self) -> None:
         """End all open live reads, and end new ones after their first page. Drain the extension APIs too."""
+        self._multiplexed.drain()
         self.live.drain()
         for api in self._apis.values():
             api.drain()
@@ -212,7 +220,7 @@ class HttpApp:
         if root:
             prefixes = (paths.PREFIX, paths.OPENAPI + b"/", paths.CONSOLE, *self._apis)
             mount, raw_path = paths.split_mount(raw_path, root, prefixes)
-        api = self._find_api(raw_path, method)
+        api = self._find_api(raw_path, method, scope["query_string"])
         if method == "OPTIONS":
             is_stream = api is self._stream_api and raw_path != paths.PREFIX
             return _preflight(dict(scope["headers"]), is_stream=is_stream)
@@ -226,20 +234,29 @@ class HttpApp:
                 check_deployment("Stream-Deployment", expected.decode("latin-1"), self._deployment())
             origin = self._origin(scope, headers, mount)
             request = Request(method, raw_path, scope["query_string"], headers, origin, scope, receive, meter.send)
-            response = await self._dispatch(api, request, meter)
-        except (BadRequest, ClusterError) as error:
-            response = responses.from_error(error)
-        except RequestRejected as error:
-            response = error.response
+            meter.route, target = api.resolve(request)
+            response = await self._dispatch(api, meter.route, target, request)
+        except (BadRequest, ClusterError, RequestRejected) as error:
+            response = _to_response(error)
         return response if response is None or response.status < 400 else api.translate_error(response)
 
-    async def _dispatch(self, api: HttpApi[T], request: Request, meter: RequestMeter) -> Response | None:
+    async def _serve_inner_read(self, request: Request) -> Response | None:
+        """Serve one stream of a multiplexed read; see ``ServeRead``."""
+        try:
+            if (api := self._find_api(request.path, request.method, request.query)) is not None:
+                name, target = api.resolve(request)
+                if api.routes[name].is_multiplexable:
+                    return await self._dispatch(api, name, target, request)
+        except (BadRequest, ClusterError, RequestRejected) as error:
+            return _to_response(error)
+        return _to_response(BadRequest("url", "must be that of a stream or a Yjs document, relative to /v1/stream/"))
+
+    async def _dispatch(self, api: HttpApi[T], name: str, target: T, request: Request) -> Response | None:
         """Authenticate, charge and authorize a request, and then call its handler.
 
         These checks precede every lookup, because even a stream's existence is access-controlled.
         """
-        name, target = api.resolve(request)
-        route, meter.route = api.routes[name], name
+        route = api.routes[name]
         if route.authenticate is None:
             principal = await self.auth.authenticate(request.scope, request.headers)
         else:
@@ -289,15 +306,17 @@ class HttpApp:
         location = b"." + paths.CONSOLE if raw_path else mount + paths.CONSOLE
         return Response(302, [*COMMON, (b"location", location), (b"cache-control", caching.NO_STORE)])
 
-    def _find_api(self, raw_path: bytes, method: str) -> HttpApi[Any] | None:
+    def _find_api(self, raw_path: bytes, method: str, query: bytes) -> HttpApi[Any] | None:
         is_stream = raw_path.startswith(paths.PREFIX) and not raw_path.startswith(paths.CONTROL_PREFIX)
-        if is_stream or _is_listing(raw_path, method):
+        if is_stream or _is_listing(raw_path, method) or _is_multiplexed(raw_path, method, query):
             return self._stream_api
         return next((api for prefix, api in self._apis.items() if (raw_path + b"/").startswith(prefix)), None)
 
     def _resolve_stream_route(self, request: Request) -> tuple[str, str]:
         if _is_listing(request.path, request.method):
             return "stream.list", ""
+        if _is_multiplexed(request.path, request.method, request.query):
+            return "stream.multiplex", ""
         path = self._path_cache[request.path]
         if request.method not in _STREAM_ROUTES:
             raise RequestRejected(_not_allowed())
@@ -466,6 +485,13 @@ class HttpApp:
         read = requests.decode_read(request.query, request.headers, principal)
         return await self.read(path, read, request)
 
+    async def _multiplex(self, request: Request, _path: str, principal: Principal) -> None:
+        mark_live_read(request.scope)
+        body = await self._receive_body(request.headers, request.receive, self._body_budget(principal))
+        decoded = await self._decode(multiplex_request.decode, principal, body, body, self._limits)
+        del body
+        await self._multiplexed.serve(decoded, request, principal)
+
     async def _head(self, _request: Request, path: str, _principal: Principal) -> Response:
         return await self.head(path, with_user_metadata=True)
 
@@ -530,6 +556,14 @@ def _authorize_list(request: Request, _path: str, principal: Principal) -> None:
 
 def _is_listing(raw_path: bytes, method: str) -> bool:
     return raw_path in paths.LIST_PATHS and method in ("GET", "HEAD")
+
+
+def _is_multiplexed(raw_path: bytes, method: str, query: bytes) -> bool:
+    return raw_path in paths.LIST_PATHS and method == "POST" and b"live=sse" in query.split(b"&")
+
+
+def _to_response(error: BadRequest | ClusterError | RequestRejected) -> Response:
+    return error.response if isinstance(error, RequestRejected) else responses.from_error(error)
 
 
 def _serve_static(raw_path: bytes, method: str, scope: Scope, mount: bytes) -> Response:

@@ -29,18 +29,17 @@ def is_event_source(headers: Headers) -> bool:
     return headers.get(b"accept") == b"text/event-stream" and headers.get(b"cache-control") == b"no-cache"
 
 
-def parse_event_id(event_id: bytes) -> tuple[Offset, bool]:
-    """Return the offset in a Last-Event-ID, and whether the event reported the close. Raises BadRequest."""
-    text = event_id.removesuffix(CLOSED_ID_SUFFIX).decode("latin-1")
-    offset = validation.parse_offset(text, "Last-Event-ID", "must be the ID of an event of this stream")
-    return offset, event_id.endswith(CLOSED_ID_SUFFIX)
+def parse_event_id(event_id: str, field: str) -> tuple[Offset, bool]:
+    """Return the offset in an event ID, and whether the event reported the close. Raises BadRequest for ``field``."""
+    text = event_id.removesuffix(CLOSED_ID_SUFFIX.decode())
+    return validation.parse_offset(text, field, "must be the ID of an event of this stream"), text != event_id
 
 
 def keep_reconnecting(response: Response, method: str, query: bytes, headers: Headers) -> Response:
     """Replace a transient error for an ``EventSource`` with an empty event stream. Return other responses unchanged."""
     is_transient = response.status == 429 or response.status >= 500
     is_sse = method == "GET" and not _SSE_PARAMETERS.isdisjoint(query.split(b"&"))
-    if not (is_transient and is_sse and is_event_source(headers)):
+    if not (is_transient and is_sse and (is_event_source(headers) or b"lastEventId=" in query)):
         return response
     retry_after = dict(response.headers).get(b"retry-after", b"")
     delay_s = int(retry_after) if retry_after.isdigit() else 1

@@ -75,12 +75,15 @@ class Route(Generic[T]):
             are a bearer token or a client certificate.
         conditions: The conditions that the handler evaluates. A request with any other known condition gets 400. None
             allows all of them, for a route that forwards the request to another server.
+        is_multiplexable: Whether a multiplexed read may use the route. Its handler must serve ``live=sse`` with
+            ``LiveReads``.
     """
 
     authorize: Callable[[Request, T, Principal], None]
     handle: Callable[[Request, T, Principal], Awaitable[Response | None]]
     authenticate: Callable[[Request, T], Awaitable[Principal]] | None = None
     conditions: Conditions | None = NO_CONDITIONS
+    is_multiplexable: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -34,6 +34,17 @@ WATCH_DISCONNECT_KEY = "durable-streams.watch_disconnect"
 On a server without one, a live read needs a task that calls ``receive``.
 """
 
+WRAP_SOURCE_KEY = "durable-streams.wrap_source"
+"""The ASGI scope key for a function that wraps the ``ReadSource`` of a live read; see ``multiplex.stream_read``."""
+
+SSE_HEADERS = (
+    *COMMON,
+    (b"content-type", b"text/event-stream"),
+    (b"cache-control", b"no-cache, no-transform"),
+    (b"x-accel-buffering", b"no"),
+)
+BASE64_ENCODING = (b"stream-sse-data-encoding", b"base64")
+
 CLOSED_POLL_BURST = 4
 """The number of "closed" responses per host and stream that are sent immediately, as PROTOCOL 5.7 requires."""
 CLOSED_POLL_DELAY_STEP_S = 0.25
@@ -189,14 +200,17 @@ class LiveReads:
             result = await reader.read(self._budget.page_bytes())
             if not isinstance(result, Page):
                 return responses.from_read_rejection(result, field=request.start_field)
-            page = self._budget.admit(result)
+            page = self._budget.admit(sse.as_binary(result) if request.wants_base64 else result)
             del result
             if request.has_seen_close and page.closed and not page.records:
                 return _end_of_stream(page)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page, request)})
             encode_event = sse.first_event if request.reports_start else sse.event
             push = http_request.scope.get(PUSH_KEY)
-            pusher = SsePusher(push, self._budget, self._clock, self._metrics, self.cursor(request.cursor))
+            cursor = self.cursor(request.cursor)
+            pusher = SsePusher(
+                push, self._budget, self._clock, self._metrics, cursor, wants_base64=request.wants_base64
+            )
             # Sent once. It also resets the longer delay that an earlier overload may have set.
             retry = event_source.RETRY if request.is_event_source else b""
             while True:
@@ -233,7 +247,7 @@ class LiveReads:
                 # A client that stalls a send can delay this read until long after the deadline.
                 if next_page is None or request.principal.remaining_ms(self._clock.wall_ms()) <= 0:
                     break
-                page = next_page
+                page = sse.as_binary(next_page) if request.wants_base64 else next_page
                 del next_page
                 pusher.advance_cursor()
             await send(_chunk(b"", more=False))
@@ -253,7 +267,9 @@ class LiveReads:
 
     def _open_reader(self, path: str, request: ReadRequest, http_request: Request, mode: str) -> "_Reader":
         mark_live_read(http_request.scope)
-        reader = _Reader(self._streams, path, request, http_request, self._open_reads, self._metrics, mode)
+        wrap = http_request.scope.get(WRAP_SOURCE_KEY)
+        streams = self._streams if wrap is None else wrap(self._streams)
+        reader = _Reader(streams, path, request, http_request, self._open_reads, self._metrics, mode)
         if self._draining:
             reader.cancel()
         return reader
@@ -326,15 +342,9 @@ def _end_of_stream(page: Page) -> Response:
 
 
 def _sse_headers(page: Page, request: ReadRequest) -> list[tuple[bytes, bytes]]:
-    headers = [
-        *COMMON,
-        (b"content-type", b"text/event-stream"),
-        (b"cache-control", b"no-cache, no-transform"),
-        (b"x-accel-buffering", b"no"),
-        event_source.VARY,
-    ]
+    headers = [*SSE_HEADERS, event_source.VARY]
     if request.reports_start:
         headers += responses.start_headers(page)
     if sse.is_binary(page.content_type):
-        headers.append((b"stream-sse-data-encoding", b"base64"))
+        headers.append(BASE64_ENCODING)
     return headers

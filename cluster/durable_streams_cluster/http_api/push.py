@@ -27,9 +27,19 @@ class SsePusher:
         sent_ms: Monotonic time of the last write to the reader.
     """
 
-    __slots__ = ("_budget", "_clock", "_metrics", "_push", "cursor", "sent_ms")
+    __slots__ = ("_budget", "_clock", "_metrics", "_push", "_wants_base64", "cursor", "sent_ms")
 
-    def __init__(self, push: Push | None, budget: ResponseBudget, clock: Clock, metrics: Metrics, cursor: str) -> None:
+    def __init__(
+        self,
+        push: Push | None,
+        budget: ResponseBudget,
+        clock: Clock,
+        metrics: Metrics,
+        cursor: str,
+        *,
+        wants_base64: bool,
+    ) -> None:
+        self._wants_base64 = wants_base64
         self._push = push
         self._budget = budget
         self._clock = clock
@@ -49,7 +59,7 @@ class SsePusher:
     def _try_push(self, page: Page) -> bool:
         if page.closed:  # The reader's task must end the response.
             return False
-        event = sse.event(page, self.cursor)
+        event = sse.event(sse.as_binary(page) if self._wants_base64 else page, self.cursor)
         assert self._push is not None
         if not (self._budget.can_send(len(event)) and self._push(event)):
             return False

@@ -40,7 +40,9 @@ _UNSUPPORTED_PATCH_HEADERS = ("Stream-TTL", "Stream-Expires-At", "Stream-Closed"
 
 RANGE_PARAMETERS = ("tail", "before", "since", "limit")
 """The query parameters that select a part of a stream (a protocol extension)."""
-_READ_PARAMETERS = frozenset({"offset", "live", "cursor", "view", "paged", *RANGE_PARAMETERS})
+_READ_PARAMETERS = frozenset(
+    {"offset", "live", "cursor", "view", "paged", "data_encoding", "lastEventId", *RANGE_PARAMETERS}
+)
 _COUNT = re.compile(r"0|[1-9][0-9]{0,8}")
 
 ACCESS_TOKEN_PARAMETER = "access_token"  # noqa: S105  # A parameter name, not a secret.
@@ -86,6 +88,8 @@ class ReadRequest(msgspec.Struct, frozen=True):
     """The number of messages at which each page ends."""
     is_paged: bool = False
     """Whether the response to a catch-up read holds only one page."""
+    wants_base64: bool = False
+    """Whether an SSE read encodes text like binary data."""
     reports_stream_id: bool = False
     """Whether the response to a catch-up read has the Stream-Id header."""
     allows_duplicates: bool = False
@@ -297,18 +301,28 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
     )
     if not params.keys().isdisjoint(RANGE_PARAMETERS):
         request = _apply_range(request, offset, params)
-    if live is ReadMode.SSE and event_source.is_event_source(headers):
-        return _resume_event_source(request, headers.get(b"last-event-id"))
+    return _apply_sse_options(request, params, headers) if live is ReadMode.SSE else request
+
+
+def _apply_sse_options(request: ReadRequest, params: Mapping[str, str], headers: Headers) -> ReadRequest:
+    if "data_encoding" in params:
+        if params["data_encoding"] != "base64":
+            raise BadRequest("data_encoding", "must be base64")
+        request = msgspec.structs.replace(request, wants_base64=True)
+    if b"last-event-id" not in headers and "lastEventId" in params:  # Polyfills of EventSource send a parameter.
+        return _resume_event_source(request, params["lastEventId"], "lastEventId")
+    if event_source.is_event_source(headers):
+        return _resume_event_source(request, headers.get(b"last-event-id", b"").decode("latin-1"), "Last-Event-ID")
     return request
 
 
-def _resume_event_source(request: ReadRequest, last_event_id: bytes | None) -> ReadRequest:
+def _resume_event_source(request: ReadRequest, last_event_id: str, field: str) -> ReadRequest:
     """Let Last-Event-ID override the start position, because an ``EventSource`` reconnects with its original URL."""
     if not last_event_id:
         return msgspec.structs.replace(request, is_event_source=True)
-    at, has_seen_close = event_source.parse_event_id(last_event_id)
+    at, has_seen_close = event_source.parse_event_id(last_event_id, field)
     return msgspec.structs.replace(
-        request, at=at, is_event_source=True, start_field="Last-Event-ID", has_seen_close=has_seen_close
+        request, at=at, is_event_source=True, start_field=field, has_seen_close=has_seen_close
     )
 
 

@@ -12,10 +12,12 @@ from base64 import b64encode
 from collections.abc import Iterator
 from functools import lru_cache
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
 from durable_streams_cluster.http_api.event_source import CLOSED_ID_SUFFIX
-from durable_streams_cluster.streams.metadata import media_type
+from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, media_type
 
 KEEP_ALIVE = b": keep-alive\n\n"
 
@@ -28,6 +30,13 @@ def is_binary(content_type: str) -> bool:
     """Return whether data events are base64-encoded: true for all types except ``text/*`` and ``application/json``."""
     kind = media_type(content_type)
     return not kind.startswith("text/") and kind != "application/json"
+
+
+def as_binary(page: Page) -> Page:
+    """Return a page whose data events are base64-encoded if its type is ``text/*``, so that they keep every CR."""
+    if page.is_json or is_binary(page.content_type):
+        return page
+    return replace(page, content_type=DEFAULT_CONTENT_TYPE, after_cr=False, encoded={})
 
 
 def encode(page: Page) -> Iterator[None]:

@@ -1,6 +1,6 @@
 """Deterministic application of committed entries to the stream state machine."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Generic
 
 from durable_streams_cluster.raft import Entry, EntryKind
@@ -16,7 +16,7 @@ from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.append import apply_appends
 from durable_streams_cluster.streams.commands import Append, Command, Stamp, is_expensive_to_apply
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
-from durable_streams_cluster.streams.view import Write
+from durable_streams_cluster.streams.view import DropStream, PutMeta, PutPath, Write
 
 MAX_KEYS_PER_STEP = 10_000
 """Approximate limit on the keys written or deleted in one step (about 50 ms)."""
@@ -93,6 +93,7 @@ class Applier(Generic[W]):
                 writes = applied.writes
                 outcomes.append(applied.outcome)
                 effects.changed_paths += applied.changed_paths
+                effects.listing_changes += _find_listing_changes(writes)
                 expensive_count += is_expensive_to_apply(group)
             store.stage(effects.batch, writes)
             entry_writes += writes
@@ -103,6 +104,15 @@ class Applier(Generic[W]):
             if origin.run_id == local.run_id and (pending := local.on_applied(origin.sequence)) is not None:
                 effects.completions.append((pending.token, outcome))
         return expensive_count
+
+
+def _find_listing_changes(writes: Sequence[Write]) -> Iterator[str]:
+    """Yield the path of each stream that the writes create or delete. A stream with forks is only marked as deleted."""
+    for write in writes:
+        if type(write) is PutPath:
+            yield write.path
+        elif type(write) is DropStream or (type(write) is PutMeta and write.meta.deleted):
+            yield write.meta.path
 
 
 def _group_appends(proposals: list[Proposal]) -> list[Command | list[Append]]:

@@ -67,6 +67,8 @@ class Effects(msgspec.Struct, Generic[W]):
     """Follower reads. The caller must expire or renew their streams, and then call ``Replica.start_remote_read``."""
     changed_paths: list[str] = []
     """Paths of the streams whose readers must be notified."""
+    listing_changes: list[str] = []
+    """Paths of the streams that were created or deleted."""
     appended: AppendedRecords = {}
     """The records that ``batch`` adds, which readers at the tail receive directly."""
     state_replaced: bool = False

@@ -15,11 +15,16 @@ class StreamNotifier:
 
     def __init__(self) -> None:
         self._listeners: list[ChangeListener] = []
+        self._listing_listeners: list[Callable[[Collection[str]], None]] = []
         self._reset_listeners: list[Callable[[], None]] = []
 
     def subscribe(self, listener: ChangeListener) -> None:
         """Call ``listener`` after each write batch, with the paths of the changed streams and their new records."""
         self._listeners.append(listener)
+
+    def subscribe_to_listing(self, listener: Callable[[Collection[str]], None]) -> None:
+        """Call ``listener`` after each write batch that creates or deletes streams, with their paths."""
+        self._listing_listeners.append(listener)
 
     def subscribe_to_resets(self, listener: Callable[[], None]) -> None:
         """Call ``listener`` when a snapshot replaces the state: any stream may have changed, appeared or vanished."""
@@ -30,6 +35,11 @@ class StreamNotifier:
         distinct_paths = dict.fromkeys(paths)
         for listener in self._listeners:
             listener(distinct_paths, appended)
+
+    def notify_listing(self, paths: Collection[str]) -> None:
+        """Report the streams that the batch that was just written has created or deleted."""
+        for listener in self._listing_listeners:
+            listener(paths)
 
     def notify_reset(self) -> None:
         """Report that a snapshot has replaced the state."""

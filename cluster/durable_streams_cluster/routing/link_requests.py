@@ -19,6 +19,7 @@ from durable_streams_cluster.routing.messages import (
     Read,
     ReadLastStreamId,
     Request,
+    WaitForChanges,
     encode_reply,
 )
 
@@ -55,7 +56,7 @@ class RequestExecutor:
 
     def start(self, request: Request) -> None:
         """Start a task for the request, or reject it if the link or its principal has too many open requests."""
-        capacity = self._live_reads if isinstance(request, Follow) else self._other_requests
+        capacity = self._live_reads if isinstance(request, Follow | WaitForChanges) else self._other_requests
 
         def on_done(_: object) -> None:
             del self._tasks[request.id]
@@ -117,12 +118,15 @@ class RequestExecutor:
                 result = await streams.list_streams(request.prefix, request.after, request.limit, request.forks_of)
             case ReadLastStreamId():
                 result = await streams.read_last_stream_id(request.path)
+            case WaitForChanges():
+                (shard,) = streams.prefix_shards(request.prefix)
+                result = await shard.wait_for_changes(request.after)
             case Follow():
                 result = await follow_stream(request, streams, self._throttle)
             case Call():
                 result = await self._calls.execute(request)
         reply = encode_reply(request.id, result)
-        if isinstance(request, ListStreams):
+        if isinstance(request, ListStreams | WaitForChanges):
             self._throttle.budget.check(len(reply))
         check_size(reply)
         if self._link.small_backlog_bytes > MAX_SMALL_REPLY_BYTES // 2 and not isinstance(request, Follow):

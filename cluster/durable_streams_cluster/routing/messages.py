@@ -14,6 +14,7 @@ import msgspec
 from durable_streams_cluster.api.interface import (
     BytePosition,
     Listing,
+    ListingChanges,
     OffsetSentinel,
     Page,
     ReadRejected,
@@ -159,7 +160,16 @@ class ReadLastStreamId(_Message, frozen=True, tag=10):
     principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
-Request = Read | Head | ListStreams | Follow | Call | ReadLastStreamId
+class WaitForChanges(_Message, frozen=True, tag=11):
+    """A poll for the streams that are created or deleted under a prefix; see ``PrefixShard``."""
+
+    id: int
+    prefix: str
+    after: int | None
+    principal: str | None = msgspec.field(default_factory=current_principal.get)
+
+
+Request = Read | Head | ListStreams | Follow | Call | ReadLastStreamId | WaitForChanges
 ClientMessage = Hello | Write | Request | Credit | Cancel
 
 # ---------------------------------------------------------------------------------------------------- server to client
@@ -230,7 +240,7 @@ class _Failure(_Message, frozen=True):
 
 encode = msgspec.msgpack.Encoder().encode
 
-_READ_RESULT_TYPES = (*get_args(ReadRejected), Page, StreamInfo, Listing, int)
+_READ_RESULT_TYPES = (*get_args(ReadRejected), Page, StreamInfo, Listing, ListingChanges, int)
 _RESULT_TYPES = (*get_args(Outcome), *_READ_RESULT_TYPES, bytes, type(None), _Failure)
 _RESULT_DECODERS = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in _RESULT_TYPES}
 _ERROR_TYPES: dict[str, Any] = {

@@ -2,12 +2,15 @@
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import (
     Listing,
     OffsetSentinel,
     Page,
+    PrefixShard,
     ReadRejected,
     ReadStart,
     StreamInfo,
@@ -78,8 +81,7 @@ class Router:
         Raises:
             ClusterError: A shard that may store such a stream did not respond.
         """
-        has_routing_key = "/-/" in f"/{prefix}"
-        if has_routing_key or len(self.shards) == 1:
+        if self._is_on_one_shard(prefix):
             return await self._routes[prefix].list_streams(prefix, after, limit, forks_of)
         try:
             async with asyncio.timeout(QUEUE_TIMEOUT_S) as queue_timeout, self._merge_permits.permit(MAX_LISTING_BYTES):
@@ -89,6 +91,23 @@ class Router:
             raise Unavailable(
                 "earlier listings are still waiting for a slow or unavailable shard; retry later"
             ) from None
+
+    def prefix_shards(self, prefix: str) -> Sequence[PrefixShard]:
+        """Return the shards that may have streams under ``prefix``."""
+        if self._is_on_one_shard(prefix):
+            return self._routes[prefix].prefix_shards(prefix)
+        return [
+            replace(part, owns=partial(self._is_owner, shard))
+            for shard in self.shards
+            for part in shard.prefix_shards(prefix)
+        ]
+
+    def _is_on_one_shard(self, prefix: str) -> bool:
+        has_routing_key = "/-/" in f"/{prefix}"
+        return has_routing_key or len(self.shards) == 1
+
+    def _is_owner(self, shard: StreamService, path: str) -> bool:
+        return self._routes[path] is shard
 
     async def read(
         self,

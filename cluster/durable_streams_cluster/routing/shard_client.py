@@ -17,7 +17,16 @@ import msgspec
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.incarnation import IncarnationBinder
-from durable_streams_cluster.api.interface import Listing, OffsetSentinel, Page, ReadRejected, ReadStart, StreamInfo
+from durable_streams_cluster.api.interface import (
+    Listing,
+    ListingChanges,
+    OffsetSentinel,
+    Page,
+    PrefixShard,
+    ReadRejected,
+    ReadStart,
+    StreamInfo,
+)
 from durable_streams_cluster.api.page_budget import PageBudget
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.watch import PathWatch
@@ -37,6 +46,7 @@ from durable_streams_cluster.routing.messages import (
     ReadLastStreamId,
     Request,
     ShardStatus,
+    WaitForChanges,
     encode,
 )
 from durable_streams_cluster.routing.read_coalescer import ReadCoalescer, ReadKey
@@ -188,6 +198,14 @@ class ShardClient:
         """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
         listing: Listing = await self._query(lambda new: ListStreams(new, prefix, after, limit, forks_of), _now_s())
         return listing
+
+    def prefix_shards(self, prefix: str) -> Sequence[PrefixShard]:
+        """Return this shard."""
+        return [PrefixShard(partial(self.list_streams, prefix), partial(self._wait_for_changes, prefix))]
+
+    async def _wait_for_changes(self, prefix: str, after: int | None) -> ListingChanges:
+        changes: ListingChanges = await self._query(lambda new: WaitForChanges(new, prefix, after), _now_s())
+        return changes
 
     async def read(
         self,

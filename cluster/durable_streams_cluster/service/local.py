@@ -28,6 +28,7 @@ from durable_streams_cluster.api.interface import (
     OffsetGone,
     OffsetSentinel,
     Page,
+    PrefixShard,
     ReadRejected,
     ReadStart,
     Since,
@@ -61,6 +62,7 @@ from durable_streams_cluster.service.inherited import (
     SegmentLost,
 )
 from durable_streams_cluster.service.leases import LeaseManager
+from durable_streams_cluster.service.listing_changes import ListingChangeLog
 from durable_streams_cluster.service.page_cache import PageBounds, PageCache, PageKey
 from durable_streams_cluster.service.pins import PinManager
 from durable_streams_cluster.service.quotas import QuotaGate, attach_quota
@@ -179,6 +181,7 @@ class LocalStreamService:
         self._pages = PageCache(limits.memory_budget // PAGE_CACHE_BUDGET_DIVISOR)
         self._page_builds = SingleFlight[PageKey, Page | None]()
         self._listing_permits = WorkQueue(MAX_LISTINGS)
+        self._listing_changes = ListingChangeLog(group, self._read_barrier)
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
         self.page_budget = PageBudget(limits.memory_budget // PAGE_BUDGET_DIVISOR, limits.write_timeout_s)
         # A write passes four stages in order: binding, prefix policies, owner quotas and fork resolution. Each stage
@@ -303,6 +306,10 @@ class LocalStreamService:
                 return await self._list(prefix, after, limit, forks_of)
         except StorageError as error:
             raise self._group.fail(error) from error
+
+    def prefix_shards(self, prefix: str) -> Sequence[PrefixShard]:
+        """Return this shard."""
+        return [PrefixShard(partial(self.list_streams, prefix), partial(self._listing_changes.wait, prefix))]
 
     async def _read_barrier(self) -> None:
         if self._group.is_sole_voter:

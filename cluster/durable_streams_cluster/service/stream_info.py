@@ -2,7 +2,7 @@
 
 from msgspec.structs import asdict
 
-from durable_streams_cluster.api.interface import ListedStream, StreamInfo
+from durable_streams_cluster.api.interface import ListedStream, StreamInfo, format_stream_id
 from durable_streams_cluster.streams.leases import find_lease
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.read import readable_bytes
@@ -18,6 +18,7 @@ def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Strea
     lease = find_lease(meta, None)
     return StreamInfo(
         path=meta.path,
+        stream_id=format_stream_id(ref.slot, ref.id, meta.created_at),
         content_type=meta.content_type,
         first_offset=meta.head_offset,
         next_offset=meta.tail_offset,

@@ -190,6 +190,22 @@ async def test_only_event_source_gets_200_for_transient_error(
     assert (source.text, source.retry_ms) == ("onetwo", 1000)
 
 
+async def test_accepts_last_event_id_as_a_query_parameter(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await start_node()
+    await put(world, "s", "one")
+    source = EventSource(world)
+    await source.listen()
+    await post(world, "s", "two", "stream-closed: true")
+    query = f"{SSE}&lastEventId={source.last_id}"
+    await source.receive(await get(world, "s", query))
+    assert source.text == "onetwo"
+    assert (await get(world, "s", query, f"last-event-id: {source.last_id}")).status == 204
+    assert (await get(world, "s", f"{SSE}&lastEventId={source.last_id.replace(':', '%3A')}")).status == 204
+    assert json.loads((await get(world, "s", f"{SSE}&lastEventId=x")).body)["error"]["field"] == "lastEventId"
+    fail_reads(world, Unavailable("no leader"), monkeypatch)
+    assert (await get(world, "s", query)).status == 200
+
+
 @pytest.mark.parametrize("target", [f"/v1/stream/s?{SSE}", "/v1/yjs/s/docs/d?awareness=default&offset=now&live=true"])
 async def test_keeps_reconnecting_while_embedded_node_is_stopped(target: str) -> None:
     exchange = asgi.parse("\n".join([f"GET {target}", *BROWSER]))

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import json
 from collections.abc import AsyncIterator, Iterable, Mapping
 from hashlib import sha256
 from pathlib import Path
@@ -30,6 +31,7 @@ from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
+from tests.support.multiplex import URL as MULTIPLEX_URL
 from tests.support.server_process import LOOPBACK
 
 ISSUER_SECRET, GATEWAY_TOKEN = "s" * 32, "the-gateway-token"
@@ -149,6 +151,17 @@ class Tenant:
     async def http(self, line: str, headers: Mapping[str, str] | None = None, **body: Any) -> str:
         response = await self.send(line, headers, **body)
         return OK if response.status_code < 400 else str(response.status_code)
+
+    async def multiplex(self, body: object) -> str:
+        """Return the result of a multiplexed read, or else that of its first event."""
+        url, headers = self._endpoint.url + MULTIPLEX_URL, {"authorization": self.bearer()}
+        async with self._endpoint.http.stream("POST", url, headers=headers, json=body) as response:
+            if response.is_error:
+                await response.aread()
+                return str(response.status_code)
+            async with contextlib.aclosing(response.aiter_lines()) as lines:  # type: ignore[type-var]
+                data = await anext(line async for line in lines if line.startswith("data:"))
+        return str(json.loads(data.removeprefix("data:")).get("status", OK))
 
     async def proxy(self, line: str, headers: Mapping[str, str]) -> str:
         """Send ``payload`` to the upstream server, which echoes it. Report whether the response was recorded."""

@@ -162,6 +162,11 @@ def fork_headers(t: Tenant) -> dict[str, str]:
     return {"stream-forked-from": f"/v1/stream/{t.stream}"}
 
 
+def multiplexed(field: str, url: str) -> Action:
+    """Return an action whose result is that of the only entry of a multiplexed read."""
+    return lambda t: t.multiplex({field: [{"url": url.format(t=t.name)}]})
+
+
 HTTP: Mapping[str, Row] = {
     "stream.create": Row(lambda t: t.http(f"PUT {STREAM}2", content=t.payload), "create", CREATES),
     "stream.create fork": Row(
@@ -181,6 +186,12 @@ HTTP: Mapping[str, Row] = {
     ),
     "stream.delete": Row(http(f"DELETE {STREAM}"), "delete"),
     "stream.list": Row(http("GET /v1/stream/?prefix={t}/"), "list"),
+    "stream.multiplex": Row(multiplexed("streams", "{t}/s"), "read", [LIVE_READS]),
+    "stream.multiplex prefix": Row(multiplexed("prefixes", "{t}/"), "list", [LIVE_READS]),
+    "stream.multiplex yjs": Row(multiplexed("streams", "../yjs/{t}/docs/d"), "read", [LIVE_READS], document),
+    "stream.multiplex awareness": Row(
+        multiplexed("streams", "../yjs/{t}/docs/d?awareness=a"), "read", [LIVE_READS], awareness
+    ),
     "view.state": Row(http("GET /v1/stream/{t}/json?view=state"), "read", setup=json_stream),
     "yjs.document.put": Row(document, "create", CREATES),
     "yjs.document.post": Row(lambda t: t.http(f"POST {DOCUMENT}", content=t.update), "append", APPENDS, document),

@@ -63,7 +63,10 @@ class AwarenessHandler:
         conditions = Conditions(delete_parameters=["awareness"])
         return {
             f"yjs.awareness.{method.lower()}": Route(
-                require(REQUIRED_OPERATIONS.get(method, "read")), self._serve, conditions=conditions
+                require(REQUIRED_OPERATIONS.get(method, "read")),
+                self._serve,
+                conditions=conditions,
+                is_multiplexable=method == "GET",
             )
             for method in METHODS
         }

@@ -67,7 +67,7 @@ class YjsApi:
     def build_api(self) -> HttpApi[Document]:
         """Declare the routes of documents and of their awareness streams."""
         routes = {
-            "yjs.document.get": Route(require("read"), self._read),
+            "yjs.document.get": Route(require("read"), self._read, is_multiplexable=True),
             "yjs.document.head": Route(require("read"), self._head),
             "yjs.document.post": Route(require("append"), self._append, conditions=Conditions(["Max-Stream-Id"])),
             "yjs.document.put": Route(require("create"), self._create),

@@ -178,6 +178,8 @@ READ_OPTIONS = (
     Query("cursor", "The last `Stream-Cursor`. It keeps a cache from answering a live read with an old response."),
     Header("If-None-Match", "The `ETag` of a cached page."),
     Header("Last-Event-ID", "With `live=sse`, the `id` of the last event received. It overrides the start position."),
+    Query("lastEventId", "The same as `Last-Event-ID`, which takes precedence. Polyfills of `EventSource` send it."),
+    Query("data_encoding", "With `live=sse`, encode text like binary data, which keeps its bytes.", one_of("base64")),
 )
 """The parameters of every read, except for ``offset`` and ``live``."""
 _EVENTS: Content = {
@@ -431,6 +433,54 @@ _LIST = Operation(
     },
     errors=[*API_ERRORS, Error(404, "not_found"), NOT_ACCEPTABLE],
 )
+_RELATIVE_URL = explain(matching("[!-~]*"), "A percent-encoded URL, relative to `/v1/stream/`.")
+_LABEL = explain(matching("[!-~]*"), "The `id` of the entry's events. The default is `url`.")
+_PREFIX_ENTRY = record(
+    {"url": _RELATIVE_URL},
+    id=_LABEL,
+    include=explain(one_of("data", "streams", "changes"), "The events to report. The default is `data`."),
+    offset=explain(one_of("-1", "now"), "Where to start in the streams that already exist."),
+    streams=explain(
+        array(record({"url": _RELATIVE_URL, "streamId": STRING}, offset=POSITION)),
+        "The streams that earlier responses have reported. One without `offset` is not read.",
+    ),
+)
+_MULTIPLEX = Operation(
+    name="followStreams",
+    request="POST /v1/stream/",
+    routes=["stream.multiplex"],
+    summary="Follow many streams and prefixes",
+    description="One SSE response carries the events of all streams. The request changes nothing. An error in one "
+    "stream is an `error` event. docs/reference/multiplexed-reads.md specifies the events and how to resume.",
+    scopes="`read` on each stream, and `list` on each prefix",
+    parameters=[Query("live", "Selects this operation.", one_of("sse"), is_required=True)],
+    body={
+        "application/json": record(
+            {}, streams=array(record({"url": _RELATIVE_URL}, offset=POSITION, id=_LABEL)), prefixes=array(_PREFIX_ENTRY)
+        )
+    },
+    is_body_required=True,
+    responses={
+        200: Success(
+            "The events of all streams and prefixes.",
+            content={
+                "text/event-stream": record(
+                    {},
+                    event=one_of("open", "data", "control", "created", "deleted", "listed", "error"),
+                    data=STRING,
+                    id=explain(STRING, "The label of the stream or prefix."),
+                )
+            },
+        )
+    },
+    errors=[
+        *API_ERRORS,
+        Error(408, "body_timeout"),
+        Error(413, "too_large"),
+        Error(404, "not_found"),
+        Error(414, "path_too_long"),
+    ],
+)
 
 
 def describe(views: Mapping[str, str]) -> Section:
@@ -438,5 +488,5 @@ def describe(views: Mapping[str, str]) -> Section:
     return Section(
         title="Streams",
         description="The Durable Streams protocol, with the extensions of this server.",
-        operations=[_CREATE, _APPEND, _describe_read(views), _HEAD, _UPDATE, _DELETE, _LIST],
+        operations=[_CREATE, _APPEND, _describe_read(views), _HEAD, _UPDATE, _DELETE, _LIST, _MULTIPLEX],
     )

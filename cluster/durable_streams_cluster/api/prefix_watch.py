@@ -1,0 +1,168 @@
+"""Discovery of the streams under a prefix: those that exist, and those that are created or deleted later.
+
+For each shard, the watch first takes a position in the shard's log, then reads the listing, and then waits for the
+paths that have changed since that position. A change only names a path. The watch looks the path up and compares the
+result with what it has reported, so repeated or late changes are harmless. If changes were lost, it lists the shard
+again.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import NoReturn
+
+import msgspec
+
+from durable_streams_cluster.api.interface import PrefixShard, StreamInfo, StreamService
+from durable_streams_cluster.api.validation import MAX_LIST_LIMIT, TOO_LARGE, BadRequest
+from durable_streams_cluster.common.errors import ClusterError, ShuttingDown
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
+
+MAX_PREFIX_STREAMS = 10_000
+"""Maximum number of streams that one watch remembers."""
+MAX_KNOWN_STREAMS = 200_000
+"""Maximum number of streams that all watches of one listener remember together."""
+RETRY_DELAY_S = 1.0
+
+
+class StreamCreated(msgspec.Struct, frozen=True):
+    """A stream exists that the watch has not reported."""
+
+    info: StreamInfo
+    is_from_listing: bool
+    """Whether a listing has found the stream. Otherwise it was created after the watch had started."""
+
+
+class StreamDeleted(msgspec.Struct, frozen=True):
+    """A reported stream no longer exists."""
+
+    path: str
+
+
+class Listed(msgspec.Struct, frozen=True):
+    """The watch has caught up with every shard, for the first time or after an interruption."""
+
+
+class Interrupted(msgspec.Struct, frozen=True):
+    """A shard cannot be watched at present. The watch keeps trying, and continues with the other shards."""
+
+    error: ClusterError
+
+
+PrefixEvent = StreamCreated | StreamDeleted | Listed | Interrupted
+Emit = Callable[[PrefixEvent], Awaitable[None]]
+
+
+def create_known_streams_limit() -> FairCapacity:
+    """Return the limit that the watches of one listener share."""
+    return FairCapacity(
+        MAX_KNOWN_STREAMS, f"too many streams under followed prefixes: the limit is {MAX_KNOWN_STREAMS}"
+    )
+
+
+class PrefixWatch:
+    """One client's watch on one prefix."""
+
+    def __init__(
+        self, streams: StreamService, prefix: str, known: Mapping[str, str] | None, capacity: FairCapacity
+    ) -> None:
+        """Create the watch.
+
+        Args:
+            streams: The streams of all shards.
+            prefix: The start of the paths. The caller must be authorized to list it.
+            known: The stream ID of each path that the client already knows. Every path must start with ``prefix``. If
+                None, the watch remembers nothing. It then reports only changes, and may repeat them.
+            capacity: The result of ``create_known_streams_limit``.
+        """
+        self._streams = streams
+        self._shards = streams.prefix_shards(prefix)
+        self._known = None if known is None else dict(known)
+        self._capacity = capacity
+        self._principal = current_principal.get()
+        self._lagging = set(self._shards)
+        """The shards whose streams may differ from the reported ones for longer than a moment."""
+
+    async def run(self, emit: Emit) -> NoReturn:
+        """Pass events to ``emit`` until the task is cancelled. Calls for different shards may overlap.
+
+        Raises:
+            BadRequest: The prefix matches more than ``MAX_PREFIX_STREAMS`` streams.
+            Overloaded: The initially known streams exceed ``capacity``.
+            ShuttingDown: The client must resume with a new request.
+        """
+        known = self._known if self._known is not None else {}
+        self._check_count(len(known))
+        self._capacity.reserve(self._principal, len(known))
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for shard in self._shards:
+                    tasks.create_task(self._watch_shard(shard, emit))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+        finally:
+            self._capacity.release(self._principal, len(known))
+        raise AssertionError("the watch of a shard has returned")
+
+    async def _watch_shard(self, shard: PrefixShard, emit: Emit) -> NoReturn:
+        index, has_failed = None, False
+        while True:
+            try:
+                changes = await shard.wait_for_changes(index)
+                if changes.paths is None:
+                    self._lagging.add(shard)
+                    await self._list(shard, emit)
+                for path in changes.paths or ():
+                    await self._look_up(path, emit)
+            except ShuttingDown:
+                raise
+            except ClusterError as error:
+                self._lagging.add(shard)
+                if not has_failed:
+                    await emit(Interrupted(error))
+                index, has_failed = None, True
+                await asyncio.sleep(RETRY_DELAY_S)
+                continue
+            index, has_failed = changes.index, False
+            if shard in self._lagging:
+                self._lagging.remove(shard)
+                if not self._lagging:
+                    await emit(Listed())
+
+    async def _list(self, shard: PrefixShard, emit: Emit) -> None:
+        """Report the differences between a shard's listing and the known streams."""
+        if self._known is None:
+            return
+        missing = set(filter(shard.owns, self._known))
+        after: str | None = ""
+        while after is not None:
+            listing = await shard.list_streams(after, MAX_LIST_LIMIT // 10)  # A slow client holds the page for long.
+            for info in listing.streams:
+                missing.discard(info.path)
+                await self._report(info.path, info, emit, is_from_listing=True)
+            after = listing.next
+        for path in missing:
+            await self._look_up(path, emit)
+
+    async def _look_up(self, path: str, emit: Emit) -> None:
+        info = await self._streams.head(path)
+        await self._report(path, info if isinstance(info, StreamInfo) else None, emit)
+
+    async def _report(self, path: str, info: StreamInfo | None, emit: Emit, *, is_from_listing: bool = False) -> None:
+        known = self._known
+        if known is None:
+            await emit(StreamDeleted(path) if info is None else StreamCreated(info, is_from_listing))
+            return
+        if path in known and (info is None or info.stream_id != known[path]):
+            del known[path]
+            self._capacity.release(self._principal)
+            await emit(StreamDeleted(path))
+        if info is not None and path not in known:
+            self._check_count(len(known) + 1)
+            self._capacity.reserve(self._principal)
+            known[path] = info.stream_id
+            await emit(StreamCreated(info, is_from_listing))
+
+    def _check_count(self, count: int) -> None:
+        if count > MAX_PREFIX_STREAMS:
+            rule = f"matches more than {MAX_PREFIX_STREAMS} streams; follow a longer prefix, or delete old streams"
+            raise BadRequest("prefix", rule, TOO_LARGE)

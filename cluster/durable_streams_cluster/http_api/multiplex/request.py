@@ -1,0 +1,146 @@
+"""Decoding of the body of a multiplexed read. Pure and strict."""
+
+import re
+from collections import Counter
+from enum import Enum
+from typing import Literal
+from urllib.parse import parse_qsl, quote, unquote, urlencode
+
+import msgspec
+
+from durable_streams_cluster.api import validation
+from durable_streams_cluster.api.prefix_watch import MAX_PREFIX_STREAMS
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
+from durable_streams_cluster.common.limits import MIB, Limits
+from durable_streams_cluster.http_api import paths
+
+MAX_BODY_BYTES = 4 * MIB
+MAX_STREAMS = MAX_PREFIX_STREAMS
+"""Maximum number of streams that a request names, including those under its prefixes."""
+MAX_PREFIXES = 100
+MAX_TEXT_CHARS = 4096
+"""Maximum length of a URL, an ID or an offset."""
+
+_VISIBLE_ASCII = re.compile(r"[!-~]*")
+_START_PARAMETERS = ("offset", "tail", "since")
+_PARENT = "../"
+
+
+class StreamEntry(msgspec.Struct, forbid_unknown_fields=True):
+    """A stream that the client names."""
+
+    url: str
+    offset: str | None = None
+    id: str = ""
+
+    def resolve(self, offset: str | None) -> tuple[bytes, bytes]:
+        """Return the absolute path and the query of an SSE read from ``offset``, or from the URL's start if None."""
+        path, _, query = self.url.partition("?")
+        ignored = ("live", "lastEventId", *(_START_PARAMETERS if offset is not None else ()))
+        parameters = [pair for pair in parse_qsl(query, keep_blank_values=True) if pair[0] not in ignored]
+        if not any(name in _START_PARAMETERS for name, _ in parameters):
+            parameters.append(("offset", "-1" if offset is None else offset))
+        # The route rejects any further dot segment.
+        root = b"/v1/" if path.startswith(_PARENT) else paths.PREFIX
+        return root + path.removeprefix(_PARENT).encode(), urlencode([*parameters, ("live", "sse")]).encode()
+
+
+class KnownStream(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
+    """A stream that an earlier response has reported under a prefix. Without ``offset``, it needs no further read."""
+
+    url: str
+    stream_id: str
+    offset: str | None = None
+
+    @property
+    def path(self) -> str:
+        """The decoded stream path."""
+        return unquote(self.url)
+
+
+class Include(Enum):
+    """The kinds of events that a prefix reports."""
+
+    DATA = "data"
+    STREAMS = "streams"
+    CHANGES = "changes"
+
+
+class PrefixEntry(msgspec.Struct, forbid_unknown_fields=True):
+    """A prefix that the client follows."""
+
+    url: str
+    id: str = ""
+    include: Include = Include.DATA
+    offset: Literal["-1", "now"] = "-1"
+    streams: list[KnownStream] = []
+
+    @property
+    def prefix(self) -> str:
+        """The decoded prefix."""
+        return unquote(self.url)
+
+    def label(self, path: str) -> str:
+        """Return the label of a stream under this prefix."""
+        return f"{self.id} {quote(path)}"
+
+
+class MultiplexRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """A decoded request. Every entry has an ID."""
+
+    streams: list[StreamEntry] = []
+    prefixes: list[PrefixEntry] = []
+
+    @property
+    def stream_count(self) -> int:
+        """The number of streams that the request names, including those under its prefixes."""
+        return len(self.streams) + sum(len(prefix.streams) for prefix in self.prefixes)
+
+
+def decode(body: bytes, limits: Limits) -> MultiplexRequest:
+    """Decode and validate a request body. An invalid stream URL is left to the read, which reports it as an event."""
+    if len(body) > MAX_BODY_BYTES:
+        raise BadRequest("body", f"is larger than {MAX_BODY_BYTES} bytes", TOO_LARGE)
+    try:
+        request = msgspec.json.decode(body, type=MultiplexRequest)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise BadRequest("body", f"is not a valid multiplexed read: {str(error)[:200]}") from None
+    entries: list[StreamEntry | PrefixEntry] = [*request.streams, *request.prefixes]
+    if not entries:
+        raise BadRequest("body", 'must name a stream or a prefix, as in {"streams": [{"url": "chats/1"}]}')
+    if len(request.prefixes) > MAX_PREFIXES:
+        raise BadRequest("prefixes", f"has more than {MAX_PREFIXES} entries", TOO_LARGE)
+    if request.stream_count > MAX_STREAMS:
+        raise BadRequest("streams", f"has more than {MAX_STREAMS} entries, including those of prefixes", TOO_LARGE)
+    for entry in entries:
+        entry.id = entry.id or entry.url or "*"
+        _check_texts(url=entry.url, id=entry.id, offset=entry.offset)
+    repeated_id, count = Counter(entry.id for entry in entries).most_common(1)[0]
+    if count > 1:
+        raise BadRequest("id", f"{repeated_id[:200]!r} is used {count} times; give each entry its own id")
+    for prefix in request.prefixes:
+        _check_prefix(prefix, limits)
+    return request
+
+
+def _check_prefix(entry: PrefixEntry, limits: Limits) -> None:
+    prefix = validation.validate_prefix(entry.prefix, "url", limits.max_path_bytes)
+    if entry.streams and entry.include is Include.CHANGES:
+        raise BadRequest("streams", 'cannot be combined with "include": "changes"')
+    known_paths = set[str]()
+    for stream in entry.streams:
+        _check_texts(url=stream.url, streamId=stream.stream_id, offset=stream.offset)
+        path = paths.stream_path(stream.url.encode(), limits.max_path_bytes, "url")
+        # A deletion is reported on the authority of the prefix.
+        if not path.startswith(prefix) or path in known_paths:
+            raise BadRequest("url", f"{stream.url[:200]!r} is repeated, or is not under its prefix")
+        known_paths.add(path)
+
+
+def _check_texts(**texts: str | None) -> None:
+    """Reject a value that could not be copied into an SSE field or a URL."""
+    for field, text in texts.items():
+        if text is not None and (len(text) > MAX_TEXT_CHARS or not _VISIBLE_ASCII.fullmatch(text)):
+            raise BadRequest(
+                field, f"must have at most {MAX_TEXT_CHARS} visible ASCII characters; percent-encode others"
+            )

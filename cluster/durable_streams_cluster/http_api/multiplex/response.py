@@ -1,0 +1,312 @@
+"""The reads and prefixes of a multiplexed response: their limits, their errors, and the end of the response."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from durable_streams_cluster.api import prefix_watch
+from durable_streams_cluster.api.backpressure import ResponseBudget
+from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.api.prefix_watch import Interrupted, Listed, PrefixEvent, StreamCreated, StreamDeleted
+from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth.principal import Principal
+from durable_streams_cluster.auth.revocation import AccessRevoked
+from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
+from durable_streams_cluster.common.fairness import FairCapacity, current_principal
+from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, Limits
+from durable_streams_cluster.common.work_queue import WorkQueue
+from durable_streams_cluster.http_api import responses, sse
+from durable_streams_cluster.http_api.auth import HttpAuthenticator
+from durable_streams_cluster.http_api.extensions import Request
+from durable_streams_cluster.http_api.live import SSE_HEADERS
+from durable_streams_cluster.http_api.multiplex.outbox import Outbox
+from durable_streams_cluster.http_api.multiplex.request import Include, MultiplexRequest, PrefixEntry, StreamEntry
+from durable_streams_cluster.http_api.multiplex.stream_read import ServeRead, StreamRead
+from durable_streams_cluster.http_api.push import PUSH_KEY
+from durable_streams_cluster.http_api.responses import Response
+
+MAX_OPEN_READS = 1000
+"""Maximum number of streams that one response reads at a time. Further ones wait until a read ends."""
+STARTS_PER_ITERATION = 16
+"""Number of reads that all responses together start in one iteration of the event loop."""
+RESTART_DELAY_S = 0.1
+"""The pause before a read that has ended without an error starts again."""
+RETRY_STATUSES = (429, 503)
+
+
+class MultiplexedReads:
+    """Serves the multiplexed reads of one application, and holds the limits that they share."""
+
+    def __init__(
+        self,
+        *,
+        streams: StreamService,
+        serve_read: ServeRead,
+        auth: HttpAuthenticator,
+        budget: ResponseBudget,
+        limits: Limits,
+        clock: Clock,
+    ) -> None:
+        self.streams = streams
+        self.serve_read = serve_read
+        self.auth = auth
+        self.starts = WorkQueue(STARTS_PER_ITERATION)
+        self.known_streams = prefix_watch.create_known_streams_limit()
+        self._budget = budget
+        self._limits = limits
+        self._clock = clock
+        self._reads, self._anonymous_reads = (
+            FairCapacity(limit, f"too many multiplexed reads{kind} in this process: the limit is {limit}")
+            for limit, kind in ((MAX_READS_PER_NODE, ""), (MAX_ANONYMOUS_READS, " without credentials"))
+        )
+        self._responses: set[_Response] = set()
+        self._is_draining = False
+
+    def drain(self) -> None:
+        """End all responses and reject new requests, so that their clients resume on another node."""
+        self._is_draining = True
+        for response in self._responses:
+            response.end()
+
+    async def serve(self, request: MultiplexRequest, http_request: Request, principal: Principal) -> None:
+        """Stream the response. Raises Overloaded or ShuttingDown before it has started."""
+        if self._is_draining:
+            raise ShuttingDown("this node is shutting down; resume on another node")
+        reads = self._anonymous_reads if principal.is_anonymous and self.auth.is_enabled else self._reads
+        outbox = Outbox(http_request.send, http_request.scope.get(PUSH_KEY), self._budget)
+        response = _Response(self, http_request, principal, outbox, reads)
+        lifetime_s = min(self._limits.sse_lifetime_s, principal.remaining_ms(self._clock.wall_ms()) / 1000)
+        with reads.hold(len(request.prefixes)), self.known_streams.hold(request.stream_count):
+            self._responses.add(response)
+            try:
+                await response.run(request, lifetime_s, self._limits.sse_keepalive_s)
+            finally:
+                self._responses.remove(response)
+
+
+class _Response:
+    """The tasks of one response: one for each prefix, and one for each stream that is being read."""
+
+    def __init__(
+        self, shared: MultiplexedReads, http_request: Request, principal: Principal, outbox: Outbox, reads: FairCapacity
+    ) -> None:
+        self._shared = shared
+        self._http_request = http_request
+        self._principal = principal
+        self._principal_name = current_principal.get()
+        self._outbox = outbox
+        self._capacity = reads
+        self._group = asyncio.TaskGroup()
+        self._sources: set[asyncio.Task[None]] = set()
+        """The tasks that can add further reads."""
+        self._open_reads: dict[str, tuple[StreamRead, asyncio.Task[None]]] = {}
+        self._waiting_reads: dict[str, StreamRead] = {}
+        """The reads that a limit keeps from starting, in order. Like ``_open_reads``, they are keyed by label."""
+        self._listed_prefixes: set[str] = set()
+        """The IDs of the prefixes that have had their first ``listed`` event."""
+        self._has_ended = False
+
+    async def run(self, request: MultiplexRequest, lifetime_s: float, keep_alive_s: float) -> None:
+        """Send the response until it ends or the client disconnects."""
+        deadline = asyncio.get_running_loop().call_later(lifetime_s, self.end)
+        async with self._group:
+            monitors = [self._group.create_task(job) for job in (self._watch_client(), self._tick(keep_alive_s))]
+            try:
+                await self._http_request.send({"type": "http.response.start", "status": 200, "headers": [*SSE_HEADERS]})
+                self._outbox.add(sse.KEEP_ALIVE)  # The server sends the head with the first part of the body.
+                if not self._has_ended:
+                    self._add_source(self._add_streams(request.streams))
+                    for prefix in request.prefixes:
+                        self._add_source(self._follow_prefix(prefix))
+                await self._outbox.run()
+            finally:
+                deadline.cancel()
+                self.end()
+                for monitor in monitors:
+                    monitor.cancel()
+
+    def end(self) -> None:
+        """Stop all reads, and end the response after the buffered events."""
+        self._has_ended = True
+        self._outbox.close()
+        self._waiting_reads.clear()
+        for task in (*self._sources, *(task for _, task in self._open_reads.values())):
+            task.cancel()
+
+    async def _watch_client(self) -> None:
+        while (await self._http_request.receive())["type"] != "http.disconnect":
+            pass
+        self.end()
+
+    async def _tick(self, interval_s: float) -> None:
+        while True:
+            await asyncio.sleep(interval_s)
+            self._outbox.add(sse.KEEP_ALIVE)
+            self._start_waiting_reads()  # Other responses may have freed capacity.
+
+    def _add_source(self, job: Coroutine[Any, Any, None]) -> None:
+        task = self._group.create_task(job)
+        self._sources.add(task)
+        task.add_done_callback(self._sources.remove)
+        task.add_done_callback(lambda _: self._end_if_complete())
+
+    def _end_if_complete(self) -> None:
+        if not (self._sources or self._open_reads or self._waiting_reads):
+            self.end()
+
+    async def _report(self, label: str, error: Response) -> None:
+        """Send an error event, or end the response if its credentials have expired or were revoked."""
+        if error.status == 401 and not self._principal.is_anonymous:
+            self.end()  # The client's next request gets the status.
+            return
+        fields = {"status": error.status, **_error_fields(error), "retrying": error.status in RETRY_STATUSES}
+        await self._outbox.put("error", label, fields)
+
+    async def _retry(self, label: str, attempt: Callable[[], Awaitable[Response | None]]) -> Response | None:
+        """Repeat an attempt while it has transient errors, and return its last result. Report each new error."""
+        reported_status = 0
+        while (error := await attempt()) is not None and error.status in RETRY_STATUSES:
+            if error.status != reported_status:
+                reported_status = error.status
+                await self._report(label, error)
+            await asyncio.sleep(int(dict(error.headers).get(b"retry-after", 1)))
+        return error
+
+    # --- Streams.
+
+    async def _add_streams(self, entries: list[StreamEntry]) -> None:
+        for entry in entries:
+            await self._add_read(StreamRead(entry, self._outbox))
+
+    async def _add_read(self, read: StreamRead) -> None:
+        try:
+            self._start_read(read)
+        except Overloaded as error:
+            self._waiting_reads[read.label] = read
+            await self._report(read.label, responses.from_error(error))
+
+    def _start_read(self, read: StreamRead) -> None:
+        if len(self._open_reads) >= MAX_OPEN_READS:
+            raise Overloaded(f"too many open streams in one request: the limit is {MAX_OPEN_READS}")
+        self._capacity.reserve(self._principal_name)
+        task = self._group.create_task(self._read(read))
+        self._open_reads[read.label] = read, task
+        task.add_done_callback(partial(self._on_read_ended, read))
+
+    def _start_waiting_reads(self) -> None:
+        with suppress(Overloaded):
+            while self._waiting_reads:
+                read = next(iter(self._waiting_reads.values()))
+                self._start_read(read)
+                del self._waiting_reads[read.label]
+
+    def _stop_read(self, label: str) -> None:
+        self._waiting_reads.pop(label, None)
+        if label in self._open_reads:
+            read, task = self._open_reads.pop(label)
+            read.has_ended = True  # Its cursor can still push a page until the task has run.
+            task.cancel()
+
+    def _on_read_ended(self, read: StreamRead, task: asyncio.Task[None]) -> None:
+        self._capacity.release(self._principal_name)
+        if not task.cancelled() and task.exception() is not None:
+            return  # The task group is failing the response.
+        if self._open_reads.get(read.label) == (read, task):  # The label may belong to a recreated stream.
+            del self._open_reads[read.label]
+        self._start_waiting_reads()
+        self._end_if_complete()
+
+    async def _read(self, read: StreamRead) -> None:
+        async def attempt() -> Response | None:
+            async with self._shared.starts.permit(0):
+                await asyncio.sleep(0)
+            return await read.attempt(self._http_request, self._shared.serve_read)
+
+        # An SSE read ends without giving a reason. If the cause lasts, the next attempt has it as its error.
+        while (error := await self._retry(read.label, attempt)) is None:
+            if read.has_ended:
+                return
+            await asyncio.sleep(RESTART_DELAY_S)
+        is_reported_by_prefix = read.stream_id and _error_fields(error)["code"] in ("not_found", "deleted")
+        if not is_reported_by_prefix:
+            await self._report(read.label, error)
+
+    # --- Prefixes.
+
+    async def _follow_prefix(self, entry: PrefixEntry) -> None:
+        error = await self._retry(entry.id, partial(self._watch_prefix, entry))
+        for label in [*self._open_reads, *self._waiting_reads]:
+            if label.startswith(f"{entry.id} "):
+                self._stop_read(label)
+        if error is None:
+            self.end()
+        else:
+            await self._report(entry.id, error)
+
+    async def _watch_prefix(self, entry: PrefixEntry) -> Response | None:
+        """Follow a prefix until it fails. Return the error, or None if the client must send a new request."""
+        shared, principal = self._shared, self._principal
+
+        def authorize(current: Principal) -> None:
+            current.check_list(entry.prefix)
+
+        try:
+            shared.auth.charge(principal, requests=1)
+            authorize(principal)
+            with principal.live_read():
+                await shared.auth.cancel_on_revocation(principal, authorize, self._run_watch(entry))
+        except ShuttingDown:
+            return None
+        except AccessRevoked as error:
+            return responses.from_error(error.denial)
+        except (BadRequest, ClusterError) as error:
+            return responses.from_error(error)
+        raise AssertionError("a prefix watch has returned")
+
+    async def _run_watch(self, entry: PrefixEntry) -> None:
+        known = None if entry.include is Include.CHANGES else {each.path: each.stream_id for each in entry.streams}
+        watch = prefix_watch.PrefixWatch(self._shared.streams, entry.prefix, known, self._shared.known_streams)
+        for stream in entry.streams:
+            if stream.offset is not None:
+                offset, stream.offset = stream.offset, None  # A retry of the watch must not start the read again.
+                await self._add_member(entry, stream.path, stream.stream_id, offset)
+        await watch.run(partial(self._on_prefix_event, entry))
+
+    async def _on_prefix_event(self, entry: PrefixEntry, event: PrefixEvent) -> None:
+        match event:
+            case StreamCreated(info, is_from_listing):
+                skips_history = entry.offset == "now" and is_from_listing and entry.id not in self._listed_prefixes
+                offset = str(info.next_offset) if skips_history else "-1"
+                fields = {
+                    "streamId": info.stream_id,
+                    "contentType": info.content_type,
+                    "metadata": msgspec.Raw(info.user_metadata),
+                    "offset": offset,
+                }
+                await self._outbox.put("created", entry.label(info.path), fields)
+                await self._add_member(entry, info.path, info.stream_id, offset)
+            case StreamDeleted(path):
+                self._stop_read(entry.label(path))
+                await self._outbox.put("deleted", entry.label(path), {})
+            case Listed():
+                self._listed_prefixes.add(entry.id)
+                await self._outbox.put("listed", entry.id, {})
+            case Interrupted(error):
+                await self._report(entry.id, responses.from_error(error))
+
+    async def _add_member(self, entry: PrefixEntry, path: str, stream_id: str, offset: str) -> None:
+        if entry.include is Include.DATA:
+            await self._add_read(
+                StreamRead(StreamEntry(quote(path), offset, entry.label(path)), self._outbox, stream_id)
+            )
+
+
+def _error_fields(error: Response) -> dict[str, object]:
+    fields: dict[str, object] = msgspec.json.decode(error.body)["error"]
+    return fields
