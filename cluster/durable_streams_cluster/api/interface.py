@@ -245,7 +245,7 @@ class ListingChanges(msgspec.Struct, frozen=True):
 
     index: int
     paths: list[str] | None
-    """It may include earlier changes. None if the changes are unknown, so that the caller must read the listing."""
+    """The paths, possibly with earlier changes. None if the caller must read the listing instead."""
 
 
 @dataclass(frozen=True, eq=False)
