@@ -209,3 +209,16 @@ async def test_policy_change_ends_the_reads_that_it_forbids() -> None:
     assert [read.text(label) for label in ("chats/1", "chats/ chats/1", "billing/1")] == ["x", "x", "xy"]
     assert b"chats/new" not in read.body
     await read.close()
+
+
+async def test_lists_again_after_a_snapshot_has_replaced_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await start_node()
+    notifier = world.driver.group.notifier
+    read = MultiplexedRead(world.app, prefixes=[RUNS])
+    await asyncio.sleep(1)
+    monkeypatch.setattr(notifier, "notify_listing", lambda _: None)  # A snapshot reports no paths.
+    await put(world.streams, "runs/1")
+    notifier.notify_reset()
+    await asyncio.sleep(1)
+    assert (read.text("p runs/1"), read.names("p")) == ("x", ["listed", "listed"])
+    await read.close()
