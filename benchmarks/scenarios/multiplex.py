@@ -84,7 +84,10 @@ def main() -> None:
     options = parser.parse_args()
     if options.chats % options.clients:
         parser.error("--chats must be a multiple of --clients")
-    with tempfile.TemporaryDirectory(prefix="durable-streams-") as directory, running(Server(Path(directory))) as server:
+    with (
+        tempfile.TemporaryDirectory(prefix="durable-streams-") as directory,
+        running(Server(Path(directory))) as server,
+    ):
         print("| Appends | Separate SSE readers | Multiplexed reads | Ratio |\n|---|--:|--:|--:|")
         for title, is_spread in (("At the same instant", False), ("Evenly spread", True)):
             costs_s = defaultdict(list)

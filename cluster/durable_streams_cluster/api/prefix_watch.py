@@ -7,20 +7,23 @@ again.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import NoReturn
 
 import msgspec
 
 from durable_streams_cluster.api.interface import PrefixShard, StreamInfo, StreamService
-from durable_streams_cluster.api.validation import MAX_LIST_LIMIT, TOO_LARGE, BadRequest
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import ClusterError, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
+from durable_streams_cluster.common.limits import MIB
 
 MAX_PREFIX_STREAMS = 10_000
 """Maximum number of streams that one watch remembers."""
-MAX_KNOWN_STREAMS = 200_000
-"""Maximum number of streams that all watches of one listener remember together."""
+MAX_KNOWN_BYTES = 64 * MIB
+"""Maximum memory for the streams that all watches of one listener remember. It fits 90,000 paths of 60 bytes."""
+LISTING_PAGE_STREAMS = 100
+"""The page size of a listing. It is small, because the watch holds a page while it waits for a slow client."""
 RETRY_DELAY_S = 1.0
 
 
@@ -53,10 +56,13 @@ Emit = Callable[[PrefixEvent], Awaitable[None]]
 
 
 def create_known_streams_limit() -> FairCapacity:
-    """Return the limit that the watches of one listener share."""
-    return FairCapacity(
-        MAX_KNOWN_STREAMS, f"too many streams under followed prefixes: the limit is {MAX_KNOWN_STREAMS}"
-    )
+    """Return the limit in bytes that the watches of one listener share."""
+    return FairCapacity(MAX_KNOWN_BYTES, "too many streams are being followed in this process")
+
+
+def estimate_known_bytes(paths: Iterable[str]) -> int:
+    """Return the memory for following these streams. A caller may keep several percent-encoded copies of each path."""
+    return sum(256 + 8 * len(path.encode()) for path in paths)
 
 
 class PrefixWatch:
@@ -92,7 +98,7 @@ class PrefixWatch:
         """
         known = self._known if self._known is not None else {}
         self._check_count(len(known))
-        self._capacity.reserve(self._principal, len(known))
+        self._capacity.reserve(self._principal, estimate_known_bytes(known))
         try:
             async with asyncio.TaskGroup() as tasks:
                 for shard in self._shards:
@@ -100,7 +106,7 @@ class PrefixWatch:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
-            self._capacity.release(self._principal, len(known))
+            self._capacity.release(self._principal, estimate_known_bytes(known))
         raise AssertionError("the watch of a shard has returned")
 
     async def _watch_shard(self, shard: PrefixShard, emit: Emit) -> NoReturn:
@@ -132,16 +138,31 @@ class PrefixWatch:
         """Report the differences between a shard's listing and the known streams."""
         if self._known is None:
             return
+        # Report the deletions first, because the new streams may fit the limits only without the deleted ones.
         missing = set(filter(shard.owns, self._known))
-        after: str | None = ""
-        while after is not None:
-            listing = await shard.list_streams(after, MAX_LIST_LIMIT // 10)  # A slow client holds the page for long.
-            for info in listing.streams:
-                missing.discard(info.path)
-                await self._report(info.path, info, emit, is_from_listing=True)
-            after = listing.next
+        has_new_streams = not missing
+        if missing:
+            async for info in self._iterate(shard):
+                if self._known.get(info.path) == info.stream_id:
+                    missing.discard(info.path)
+                else:
+                    has_new_streams = True
         for path in missing:
             await self._look_up(path, emit)
+        if has_new_streams:
+            async for info in self._iterate(shard):
+                await self._report(info.path, info, emit, is_from_listing=True)
+
+    async def _iterate(self, shard: PrefixShard) -> AsyncIterator[StreamInfo]:
+        after: str | None = ""
+        count = 0
+        while after is not None:
+            listing = await shard.list_streams(after, LISTING_PAGE_STREAMS)
+            count += len(listing.streams)
+            self._check_count(count)
+            for info in listing.streams:
+                yield info
+            after = listing.next
 
     async def _look_up(self, path: str, emit: Emit) -> None:
         info = await self._streams.head(path)
@@ -154,11 +175,11 @@ class PrefixWatch:
             return
         if path in known and (info is None or info.stream_id != known[path]):
             del known[path]
-            self._capacity.release(self._principal)
+            self._capacity.release(self._principal, estimate_known_bytes([path]))
             await emit(StreamDeleted(path))
         if info is not None and path not in known:
             self._check_count(len(known) + 1)
-            self._capacity.reserve(self._principal)
+            self._capacity.reserve(self._principal, estimate_known_bytes([path]))
             known[path] = info.stream_id
             await emit(StreamCreated(info, is_from_listing))
 

@@ -18,8 +18,9 @@ MAX_BODY_BYTES = 4 * MIB
 MAX_STREAMS = MAX_PREFIX_STREAMS
 """Maximum number of streams that a request names, including those under its prefixes."""
 MAX_PREFIXES = 100
-MAX_TEXT_CHARS = 4096
-"""Maximum length of a URL, an ID or an offset."""
+MAX_URL_CHARS = 4096
+MAX_FIELD_CHARS = 128
+"""Maximum length of an ID or an offset."""
 
 _VISIBLE_ASCII = re.compile(r"[!-~]*")
 _START_PARAMETERS = ("offset", "tail", "since")
@@ -92,9 +93,9 @@ class MultiplexRequest(msgspec.Struct, forbid_unknown_fields=True):
     prefixes: list[PrefixEntry] = []
 
     @property
-    def stream_count(self) -> int:
-        """The number of streams that the request names, including those under its prefixes."""
-        return len(self.streams) + sum(len(prefix.streams) for prefix in self.prefixes)
+    def urls(self) -> list[str]:
+        """The URLs of the streams that the request names, including those under its prefixes."""
+        return [stream.url for stream in self.streams] + [each.url for entry in self.prefixes for each in entry.streams]
 
 
 def decode(body: bytes, limits: Limits) -> MultiplexRequest:
@@ -110,11 +111,11 @@ def decode(body: bytes, limits: Limits) -> MultiplexRequest:
         raise BadRequest("body", 'must name a stream or a prefix, as in {"streams": [{"url": "chats/1"}]}')
     if len(request.prefixes) > MAX_PREFIXES:
         raise BadRequest("prefixes", f"has more than {MAX_PREFIXES} entries", TOO_LARGE)
-    if request.stream_count > MAX_STREAMS:
+    if len(request.urls) > MAX_STREAMS:
         raise BadRequest("streams", f"has more than {MAX_STREAMS} entries, including those of prefixes", TOO_LARGE)
     for entry in entries:
-        entry.id = entry.id or entry.url or "*"
         _check_texts(url=entry.url, id=entry.id, offset=entry.offset)
+        entry.id = entry.id or entry.url or "*"
     repeated_id, count = Counter(entry.id for entry in entries).most_common(1)[0]
     if count > 1:
         raise BadRequest("id", f"{repeated_id[:200]!r} is used {count} times; give each entry its own id")
@@ -140,7 +141,6 @@ def _check_prefix(entry: PrefixEntry, limits: Limits) -> None:
 def _check_texts(**texts: str | None) -> None:
     """Reject a value that could not be copied into an SSE field or a URL."""
     for field, text in texts.items():
-        if text is not None and (len(text) > MAX_TEXT_CHARS or not _VISIBLE_ASCII.fullmatch(text)):
-            raise BadRequest(
-                field, f"must have at most {MAX_TEXT_CHARS} visible ASCII characters; percent-encode others"
-            )
+        max_chars = MAX_URL_CHARS if field == "url" else MAX_FIELD_CHARS
+        if text is not None and (len(text) > max_chars or not _VISIBLE_ASCII.fullmatch(text)):
+            raise BadRequest(field, f"must have at most {max_chars} visible ASCII characters; percent-encode others")

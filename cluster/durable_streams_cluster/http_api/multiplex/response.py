@@ -17,7 +17,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
+from durable_streams_cluster.common.errors import ClusterError, Forbidden, Overloaded, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, Limits
 from durable_streams_cluster.common.work_queue import WorkQueue
@@ -82,7 +82,8 @@ class MultiplexedReads:
         outbox = Outbox(http_request.send, http_request.scope.get(PUSH_KEY), self._budget)
         response = _Response(self, http_request, principal, outbox, reads)
         lifetime_s = min(self._limits.sse_lifetime_s, principal.remaining_ms(self._clock.wall_ms()) / 1000)
-        with reads.hold(len(request.prefixes)), self.known_streams.hold(request.stream_count):
+        request_bytes = prefix_watch.estimate_known_bytes(request.urls)
+        with reads.hold(len(request.prefixes)), self.known_streams.hold(request_bytes):
             self._responses.add(response)
             try:
                 await response.run(request, lifetime_s, self._limits.sse_keepalive_s)
@@ -264,7 +265,7 @@ class _Response:
         except ShuttingDown:
             return None
         except AccessRevoked as error:
-            return responses.from_error(error.denial)
+            return responses.from_error(error.denial) if isinstance(error.denial, Forbidden) else None
         except (BadRequest, ClusterError) as error:
             return responses.from_error(error)
         raise AssertionError("a prefix watch has returned")

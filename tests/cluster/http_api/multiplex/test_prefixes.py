@@ -175,7 +175,23 @@ async def test_prefix_with_too_many_streams_fails_alone(monkeypatch: pytest.Monk
     read = MultiplexedRead(world.app, "other", prefixes=[RUNS])
     await asyncio.sleep(1)
     assert (read.errors("p"), read.text("other")) == ([(413, False)], "x")
-    assert (world.metrics.live_readers["sse"], world.app._multiplexed.known_streams.used) == (1, 1)
+    assert world.metrics.live_readers["sse"] == 1
+    await read.close()
+    assert world.app._multiplexed.known_streams.used == 0
+
+
+async def test_discovery_waits_while_the_memory_for_known_streams_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_watch, "MAX_KNOWN_BYTES", 1000)
+    world = await start_node()
+    paths = [f"runs/{name * 60}" for name in "ab"]
+    for path in paths:
+        await put(world.streams, path)
+    read = MultiplexedRead(world.app, prefixes=[RUNS])
+    await asyncio.sleep(3)
+    assert (read.errors("p"), read.names(f"p {paths[1]}")) == ([(429, True)], [])
+    await world.streams.submit(Delete(paths[0]))
+    await asyncio.sleep(3)
+    assert (read.names(f"p {paths[0]}")[-1], read.text(f"p {paths[1]}")) == ("deleted", "x")
     await read.close()
 
 
