@@ -1,5 +1,6 @@
 """Batching and merging of the deltas of a model response."""
 
+from copy import deepcopy
 from dataclasses import dataclass
 
 from durable_streams_client.ai.chunks import Chunk, encode_chunk
@@ -16,6 +17,7 @@ TEXT_FIELDS = {
     "REASONING_MESSAGE_CONTENT": "delta",
     "REASONING_MESSAGE_CHUNK": "delta",
     "TOOL_CALL_ARGS": "delta",
+    "TOOL_CALL_CHUNK": "delta",
 }
 """The field that holds the text, for each type of chunk whose text readers concatenate."""
 MAX_MERGED_LENGTH = 1024
@@ -35,7 +37,7 @@ class _Delta:
 class ChunkWriter:
     """A writer that lets the deltas of a response linger in its producer, and sends all other chunks at once.
 
-    The first delta of a sequence is also sent at once, because the user is waiting for it. A later delta is merged into
+    The first delta of a part is also sent at once, because the user is waiting for it. A later delta is merged into
     the previous one if that has not been sent, and if the two differ only in their text and their timestamp.
     """
 
@@ -43,6 +45,8 @@ class ChunkWriter:
         self._producer = producer
         self._previous: _Delta | None = None
         """The previous chunk, if it was a delta."""
+        self._started_parts: set[tuple[str, str]] = set()
+        """The type and the ID of each part that has had text since the last chunk that was not a delta."""
 
     async def write(self, chunk: Chunk) -> None:
         """Pass a chunk to the producer. Waits for buffer space, but not for the commit.
@@ -52,12 +56,13 @@ class ChunkWriter:
             DurableStreamError: The producer has stopped.
         """
         text_field = TEXT_FIELDS.get(str(chunk.get("type")))
-        if text_field is not None and isinstance(text := chunk.get(text_field), str) and text:
+        if text_field is not None and isinstance(text := chunk.get(text_field), str):
             await self._write_delta(chunk, text_field, text)
         else:
             await self._producer.append(encode_chunk(chunk))
             self._producer.end_linger()
             self._previous = None
+            self._started_parts.clear()
 
     async def _write_delta(self, chunk: Chunk, text_field: str, text: str) -> None:
         fields, previous = {**chunk, text_field: None, "timestamp": None}, self._previous
@@ -66,6 +71,12 @@ class ChunkWriter:
             if self._producer.replace_last(previous.ack, encode_chunk({**chunk, text_field: merged_text})):
                 previous.text = merged_text
                 return
-        self._previous = _Delta(fields, text, await self._producer.append(encode_chunk(chunk)))
-        if previous is None or previous.fields["type"] != fields["type"]:
+        part = chunk["type"], str(chunk.get("toolCallId") or chunk.get("messageId") or chunk.get("id"))
+        # The source may change nested values, such as its metadata, before it yields the next delta.
+        fields = {name: value if isinstance(value, str | None) else deepcopy(value) for name, value in fields.items()}
+        ack = await self._producer.append(encode_chunk(chunk))
+        self._previous = _Delta(fields, text, ack) if text or part in self._started_parts else None
+        if part not in self._started_parts:
             self._producer.end_linger()
+            if text:
+                self._started_parts.add(part)

@@ -4,12 +4,13 @@ import json
 import logging
 from codecs import BOM_UTF8
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from durable_streams_client._internal.encoding import dump_json
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 Chunk = Mapping[str, Any]
 JSON_TYPE = "application/json"
 
@@ -43,6 +44,17 @@ async def iter_chunks(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
 def encode_chunk(chunk: Chunk) -> bytes:
     """Serialize a chunk. Unlike the producer's encoder, this accepts a delta that ends with half a surrogate pair."""
     return dump_json(chunk, (",", ":"), strict=True)
+
+
+def repair_surrogates(value: T) -> T:
+    """Return a JSON value in which the halves of surrogate pairs are joined, and lone halves are replaced.
+
+    A model can split a pair across two deltas. JavaScript joins the halves by concatenation, but Python does not, and
+    the result cannot be encoded as UTF-8.
+    """
+    text = json.dumps(value, ensure_ascii=False).encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    repaired: T = json.loads(text)
+    return repaired
 
 
 def encode_chunks(chunks: Iterable[Chunk]) -> bytes:

@@ -17,7 +17,7 @@ from durable_streams_client.ai.ag_ui import (
     sanitize_event,
 )
 from durable_streams_client.ai.chunk_writer import ChunkWriter
-from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
+from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks, repair_surrogates
 from durable_streams_client.ai.paths import chat_path
 from durable_streams_client.ai.tanstack_messages import (
     Message,
@@ -246,7 +246,7 @@ class ChatSessions(ResponseWriter):
                 offset, event_count = page_offset, 0
         if event_count:  # The marker begins an append, so this page ends just before it.
             offset = (await stream.read(offset, limit=event_count)).next_offset
-        return builder.messages, offset
+        return repair_surrogates(builder.messages), offset
 
     def _chat_stream(self, chat_id: str) -> Stream:
         return self._client.stream(self.stream_path(chat_id), content_type=JSON_TYPE)

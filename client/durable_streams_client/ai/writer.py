@@ -7,6 +7,7 @@ producer, which the producer notices with its next append or heartbeat.
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterable, Callable
 from contextlib import aclosing
 from types import TracebackType
@@ -74,8 +75,8 @@ class ResponseWriter:
         lease_duration_s: float,
         format_error: Callable[[Exception], str],
     ) -> None:
-        if flush_interval_s < 0:
-            raise ValueError(f"flush_interval_s must not be negative, got {flush_interval_s}")
+        if not 0 <= flush_interval_s < math.inf:
+            raise ValueError(f"flush_interval_s must be finite and not negative, got {flush_interval_s}")
         self._producer_config = ProducerConfig(linger_s=flush_interval_s, delivery_timeout_s=DELIVERY_TIMEOUT_S)
         self._drain_timeout_s = drain_timeout_s
         self._lease_duration_s = lease_duration_s

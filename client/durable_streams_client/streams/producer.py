@@ -8,6 +8,7 @@ gets fewer, larger appends instead of a longer queue.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -66,8 +67,8 @@ class ProducerConfig:
         for name, value in asdict(self).items():
             if name != "linger_s" and value <= 0:
                 raise ValueError(f"{name} must be positive, got {value}")
-        if self.linger_s < 0:
-            raise ValueError(f"linger_s must not be negative, got {self.linger_s}")
+        if not 0 <= self.linger_s < math.inf:
+            raise ValueError(f"linger_s must be finite and not negative, got {self.linger_s}")
 
 
 class Accumulator:
@@ -474,6 +475,7 @@ class Producer:
             self._buffered_bytes and self._buffered_bytes + cost > self._config.buffered_bytes and self._failure is None
         ):
             self._changed.clear()
+            self.end_linger()  # No further record can join the batch.
             await self._changed.wait()
 
     def _check_open(self) -> None:

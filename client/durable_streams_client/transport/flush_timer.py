@@ -28,7 +28,7 @@ class FlushTimer:
             loop = asyncio.get_running_loop()
             # The margin keeps a rounding error from repeating the tick that has just passed.
             tick_number = math.floor(loop.time() / self._interval_s + 0.001) + 1
-            self._timer = loop.call_at(tick_number * self._interval_s, self._tick)
+            self._timer = loop.call_at(tick_number * self._interval_s, self.tick)
 
     def discard(self, callback: Callable[[], None]) -> None:
         """Remove ``callback`` if it is waiting for a tick."""
@@ -37,7 +37,10 @@ class FlushTimer:
             self._timer.cancel()
             self._timer = None
 
-    def _tick(self) -> None:
+    def tick(self) -> None:
+        """Call the waiting callbacks now."""
+        if self._timer is not None:
+            self._timer.cancel()
         callbacks, self._callbacks, self._timer = self._callbacks, {}, None
         for callback, context in callbacks.items():
             context.run(callback)

@@ -67,6 +67,8 @@ class Session:
         """Close the transport. Calls in flight fail."""
         if not self._closed:
             self._closed = True
+            for timer in list(self._flush_timers.values()):
+                timer.tick()  # Lingering producers fail now, instead of at the next tick.
             await self._transport.aclose()
 
 

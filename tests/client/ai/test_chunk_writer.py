@@ -63,9 +63,7 @@ async def test_sends_first_delta_at_once_and_merges_later_ones(chunk_type: str, 
     assert await response.tick() == [{"type": chunk_type, field: "abc"}]
 
 
-@pytest.mark.parametrize(
-    "chunk", [{"type": "tool-input-available"}, {"type": "reasoning-delta", "delta": "x"}, delta(""), {"type": []}]
-)
+@pytest.mark.parametrize("chunk", [{"type": "tool-input-available"}, {"type": "text-delta"}, {"type": []}])
 async def test_other_chunk_is_sent_at_once_after_waiting_deltas(chunk: Chunk) -> None:
     response = Response()
     await response.write(delta("a"))
@@ -73,9 +71,25 @@ async def test_other_chunk_is_sent_at_once_after_waiting_deltas(chunk: Chunk) ->
     assert await response.write(delta("d")) == [delta("d")]
 
 
+async def test_first_text_of_each_part_is_sent_at_once() -> None:
+    response = Response()
+    first = [delta(""), delta("a"), delta("b", id="other"), delta("c", type="reasoning-delta")]
+    assert await response.write(*first) == first
+    assert await response.write(delta("d"), delta(""), delta("e"), delta("f", id="other")) == []
+    assert await response.tick() == [delta("de"), delta("f", id="other")]
+
+
+async def test_does_not_merge_deltas_whose_metadata_changed_in_place() -> None:
+    response, metadata = Response(), {"step": 1}
+    await response.write(delta("a"), delta("b", providerMetadata=metadata))
+    metadata["step"] = 2
+    await response.write(delta("c", providerMetadata=metadata))
+    assert [chunk["providerMetadata"] for chunk in await response.tick()] == [{"step": 1}, {"step": 2}]
+
+
 async def test_merges_only_deltas_with_equal_fields() -> None:
     response = Response()
-    await response.write(delta("a"))
+    await response.write(delta("a"), delta("a", id="other"))
     different = [delta("b"), delta("c", id="other"), delta("d"), delta("e", providerMetadata={"signature": "s"})]
     await response.write(*different, delta("f", timestamp=1), delta("g", timestamp=2))
     assert await response.tick() == [*different, delta("fg", timestamp=2)]

@@ -93,6 +93,13 @@ async def test_snapshot_ends_before_response_in_flight(server: Server) -> None:
             assert offset == (await stream.head()).offset
 
 
+async def test_snapshot_joins_surrogate_pairs_that_were_stored_in_two_deltas(server: Server) -> None:
+    async with chat_client(server) as (client, chat), ChatSessions(client) as sessions:
+        await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, text_delta("\ud83d"), text_delta("\ude00\ud83d"))
+        messages, _ = await sessions.materialize_snapshot(chat)
+        assert messages[1]["parts"] == [{"type": "text", "content": "\U0001f600\ufffd"}]
+
+
 async def test_snapshot_ends_before_response_that_only_library_can_build(server: Server) -> None:
     async with chat_client(server) as (client, chat), ChatSessions(client) as sessions:
         await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, {"type": "ACTIVITY_SNAPSHOT"})

@@ -9,6 +9,7 @@ import pytest
 from durable_streams_client import Producer, ProducerConfig
 from durable_streams_client import errors as e
 from durable_streams_client._internal.retry import to_unknown_outcome
+from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams.producer import BUFFERED_RECORD_OVERHEAD_BYTES
 from durable_streams_client.types import AppendResult
 from tests.client.fake_transport import FakeTransport, make_client, settle
@@ -155,6 +156,25 @@ async def test_end_linger_sends_only_its_own_records() -> None:
     assert [request.path for request, _ in fake.appends] == ["urgent"]
     await asyncio.sleep(2.1)
     assert [request.path for request, _ in fake.appends] == ["urgent", "other"]
+
+
+async def test_full_buffer_ends_the_linger() -> None:
+    fake = FakeTransport()
+    producer = make_producer(fake, ProducerConfig(buffered_bytes=200, linger_s=9))
+    await producer.append("a")
+    blocked = asyncio.ensure_future(producer.append("b"))
+    await settle()
+    assert [request.body for request, _ in fake.appends] == [b"a"]
+    fake.respond(0, "1")
+    await blocked
+    producer.abort()
+
+
+async def test_closing_the_client_fails_lingering_records_at_once() -> None:
+    client = make_client(FakeTransport())
+    ack = await client.stream("s").producer(config=ProducerConfig(linger_s=9)).append("a")
+    await client.aclose()
+    assert isinstance(ack.exception(), ClientClosedError)
 
 
 async def test_replaces_only_last_unsent_record() -> None:
@@ -428,7 +448,9 @@ async def test_exception_in_block_drops_unsent_records() -> None:
         await producer.append("b")
 
 
-@pytest.mark.parametrize("invalid", [{"batch_bytes": 0}, {"batch_records": -1}, {"linger_s": -0.1}])
+@pytest.mark.parametrize(
+    "invalid", [{"batch_bytes": 0}, {"batch_records": -1}, {"linger_s": -0.1}, {"linger_s": float("nan")}]
+)
 def test_rejects_invalid_config(invalid: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=f"{next(iter(invalid))} must"):
         ProducerConfig(**invalid)
