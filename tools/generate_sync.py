@@ -40,6 +40,8 @@ This module follows the asyncio API, but ``aclose`` is named ``close``, and it h
 Each client runs an event loop in a background thread, and several threads may share a client.
 """
 
+from collections.abc import Generator
+
 from durable_streams_client import _blocking, client
 from durable_streams_client.errors import DurableStreamError
 '''
@@ -201,7 +203,7 @@ def render_body(cls: type, method: Function) -> tuple[str, str]:
     check_types(cls, method)
     function, call = getattr(cls, method.name), f"self.inner.{method.name}({arguments})"
     if inspect.isasyncgenfunction(function):
-        return returns.replace("AsyncIterator", "Iterator"), f"yield from self.loop.iterate({call})"
+        return returns.replace("Async", "", 1), f"yield from self.loop.iterate({call})"
     if isinstance(function, property):
         call = f"self.inner.{method.name}"
     elif inspect.iscoroutinefunction(function):

@@ -1,9 +1,11 @@
 """The asyncio client, which owns the connections to a cluster and creates handles."""
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing
 from typing import Self
 
 from durable_streams_client._internal import encoding
+from durable_streams_client.streams.prefix import PrefixFollower
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.subscription import Subscription
 from durable_streams_client.subscriptions.worker import Worker
@@ -11,7 +13,7 @@ from durable_streams_client.transport.base import DEFAULT_TARGET, Transport
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
-from durable_streams_client.types import AsgiApp, ListedStream, SubscriptionInfo, Token
+from durable_streams_client.types import NOW, START, AsgiApp, ListedStream, Offset, PrefixEvent, SubscriptionInfo, Token
 
 LIST_PAGE_SIZE = 1000
 
@@ -168,6 +170,32 @@ class Client:
             if page.next is None:
                 return
             after = page.next
+
+    async def follow_prefix(self, prefix: str, offset: Offset = START) -> AsyncGenerator[PrefixEvent, None]:
+        """Follow every stream under a prefix, including those that are created later.
+
+        Each stream's data arrives in order and exactly once. There is no order between streams. The iteration retries
+        transient failures indefinitely, and ends only with an error or when the caller closes the generator. It needs
+        the ``list`` scope for the prefix, and the ``read`` scope for each stream. Other Durable Streams servers do not
+        support this.
+
+        Args:
+            prefix: Follow the paths that start with this string.
+            offset: Where to start in the existing streams: ``START`` or ``NOW``. A stream that is created after
+                ``PrefixListed`` always starts at its first message.
+
+        Yields:
+            The creations, data, closes, deletions and read errors of the streams, and one ``PrefixListed``.
+
+        Raises:
+            TooLargeError: The prefix matches more than 10,000 streams.
+            ValueError: ``offset`` is neither ``START`` nor ``NOW``.
+        """
+        if offset not in (START, NOW):
+            raise ValueError(f"a prefix can be followed only from offset {START} or {NOW}, not from {offset!r}")
+        async with aclosing(PrefixFollower(self.session, prefix, offset).events()) as events:
+            async for event in events:
+                yield event
 
     async def aclose(self) -> None:
         """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""

@@ -16,7 +16,7 @@ This module follows the asyncio API, but ``aclose`` is named ``close``, and it h
 Each client runs an event loop in a background thread, and several threads may share a client.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import datetime
 from types import TracebackType
@@ -42,6 +42,7 @@ from durable_streams_client.types import (
     Offset,
     Page,
     PendingStream,
+    PrefixEvent,
     SubscriptionInfo,
     Token,
     WriterLease,
@@ -177,6 +178,28 @@ class Client(_blocking.Client):
             ValueError: ``forks_of`` is empty.
         """
         yield from self.loop.iterate(self.inner.list(prefix, after=after, forks_of=forks_of, timeout_s=timeout_s))
+
+    def follow_prefix(self, prefix: str, offset: Offset = START) -> Generator[PrefixEvent, None]:
+        """Follow every stream under a prefix, including those that are created later.
+
+        Each stream's data arrives in order and exactly once. There is no order between streams. The iteration retries
+        transient failures indefinitely, and ends only with an error or when the caller closes the generator. It needs
+        the ``list`` scope for the prefix, and the ``read`` scope for each stream. Other Durable Streams servers do not
+        support this.
+
+        Args:
+            prefix: Follow the paths that start with this string.
+            offset: Where to start in the existing streams: ``START`` or ``NOW``. A stream that is created after
+                ``PrefixListed`` always starts at its first message.
+
+        Yields:
+            The creations, data, closes, deletions and read errors of the streams, and one ``PrefixListed``.
+
+        Raises:
+            TooLargeError: The prefix matches more than 10,000 streams.
+            ValueError: ``offset`` is neither ``START`` nor ``NOW``.
+        """
+        yield from self.loop.iterate(self.inner.follow_prefix(prefix, offset))
 
     def close(self) -> None:
         """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Literal
 
+from durable_streams_client.errors import DurableStreamError
+
 Offset = str
 """An opaque position in a stream, issued by the server. Offsets sort lexicographically in stream order."""
 
@@ -235,6 +237,67 @@ class Page:
 
 
 @dataclass(frozen=True, slots=True)
+class StreamCreated:
+    """A stream exists under the followed prefix. This is its first event."""
+
+    path: str
+    stream_id: str
+    """The stream's unique ID, as in ``Page``."""
+    content_type: str
+    metadata_json: str
+    """The user metadata as JSON text."""
+    offset: Offset
+    """The offset from which the stream's data follows."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamData:
+    """The next page of a stream under the followed prefix. It contains at least one append."""
+
+    path: str
+    page: Page
+
+
+@dataclass(frozen=True, slots=True)
+class StreamClosed:
+    """A stream under the followed prefix is closed, and all its data has been delivered."""
+
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class StreamDeleted:
+    """A stream under the followed prefix was deleted or has expired. This is its last event."""
+
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class StreamFailed:
+    """The read of one stream under the followed prefix has failed permanently. The other reads continue."""
+
+    path: str
+    error: DurableStreamError
+
+
+@dataclass(frozen=True, slots=True)
+class PrefixListed:
+    """Every stream that existed at the start has had its ``StreamCreated`` event. Its data may still follow."""
+
+
+PrefixEvent = StreamCreated | StreamData | StreamClosed | StreamDeleted | StreamFailed | PrefixListed
+"""An event of ``Client.follow_prefix``."""
+
+
+@dataclass(slots=True)
+class KnownStream:
+    """The position from which the read of a stream under a prefix resumes. ``offset`` is None once it has ended."""
+
+    stream_id: str
+    offset: Offset | None
+
+
+@dataclass(frozen=True, slots=True)
 class Fork:
     """The source of a fork and the point at which the fork diverges."""
 
@@ -355,6 +418,8 @@ class ReadBounds:
     since_ms: int | None = None
     before: Offset | None = None
     limit: int | None = None
+    window_bytes: int | None = None
+    """The flow-control window of a live read, if it is not the default. gRPC only."""
 
 
 UNBOUNDED = ReadBounds()

@@ -12,10 +12,11 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from durable_streams_client import types
 from durable_streams_client._internal.encoding import check_json, dump_json, encode_metadata, split_messages
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.common import read_blocks
-from durable_streams_client.cli.output import format_table_lines, print_lines
+from durable_streams_client.cli.output import format_table_lines, print_lines, printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError, PermissionDeniedError, StreamNotFoundError
@@ -210,9 +211,17 @@ def _configure_read(parser: CommandParser) -> None:
 def _configure_tail(parser: CommandParser) -> None:
     add_path_argument(parser)
     _add_start_options(parser, NOW)
+    parser.add_argument(
+        "--prefix",
+        action="store_true",
+        help="follow every stream whose path starts with PATH, including new ones; --offset must be -1 or now",
+    )
     description = (
         "Print new appends until the stream is closed. Nothing is skipped if a node fails.\n"
-        "JSON messages are printed one per line."
+        "JSON messages are printed one per line.\n\n"
+        "With --prefix, the command runs until it is interrupted, and prints new streams from their beginning.\n"
+        "Each line starts with its stream's path and a tab. With -o json, each record has a path and an event:\n"
+        "created, data, closed, deleted or error. An error in one stream does not stop the others."
     )
     _define(
         parser,
@@ -221,6 +230,8 @@ def _configure_tail(parser: CommandParser) -> None:
         "durable-streams tail chat/1 | jq .say",
         "durable-streams tail chat/1 -n 10",
         "durable-streams tail notes --offset -1",
+        "durable-streams tail --prefix runs/",
+        "durable-streams tail --prefix runs/ --offset -1 -o json",
     )
 
 
@@ -465,7 +476,20 @@ async def _read(client: Client, options: argparse.Namespace) -> int:
 
 
 async def _tail(client: Client, options: argparse.Namespace) -> int:
-    return await _follow(client, options, NOW if options.tail is None and options.since is None else START)
+    has_start = options.tail is not None or options.since is not None
+    if not options.prefix:
+        return await _follow(client, options, START if has_start else NOW)
+    if has_start:
+        raise ValueError("--prefix cannot be combined with -n or --since; use --offset -1 to include existing data")
+    async for event in client.follow_prefix(options.path, options.offset or NOW):
+        if options.output == "json":
+            await asyncio.to_thread(_write, _format_event_json(event))
+        elif isinstance(event, types.StreamData):
+            label, lines = printable(event.path).encode(), format_page_text(event.page).removesuffix(b"\n")
+            await asyncio.to_thread(_write, b"".join(b"%b\t%b\n" % (label, line) for line in lines.split(b"\n")))
+        elif isinstance(event, types.StreamFailed):
+            sys.stderr.write(printable(f"cannot read {event.path}: {event.error}") + "\n")
+    return common.EXIT_OK
 
 
 async def _follow(client: Client, options: argparse.Namespace, default_offset: str) -> int:
@@ -651,8 +675,26 @@ def format_page_text(page: Page) -> bytes:
     return page.data
 
 
-def _format_json(page: Page) -> bytes:
-    row: dict[str, object] = {"offset": page.offset, "nextOffset": page.next_offset, "closed": page.closed}
+def _format_event_json(event: types.PrefixEvent) -> bytes:
+    row: dict[str, object]
+    match event:
+        case types.StreamData(path, page):
+            return _format_json(page, path=path, event="data")
+        case types.StreamCreated():
+            row = {"event": "created", "contentType": event.content_type, "metadata": json.loads(event.metadata_json)}
+        case types.StreamClosed():
+            row = {"event": "closed"}
+        case types.StreamDeleted():
+            row = {"event": "deleted"}
+        case types.StreamFailed(_, error):
+            row = {"event": "error", "code": error.code, "message": str(error)}
+        case types.PrefixListed():
+            return b""
+    return dump_json({"path": event.path, **row}) + b"\n"
+
+
+def _format_json(page: Page, **row: object) -> bytes:
+    row |= {"offset": page.offset, "nextOffset": page.next_offset, "closed": page.closed}
     if page.is_json:
         # Splice in the stored text. Decoding and encoding it would round numbers and drop duplicate keys.
         return b'%b, "messages": [%b]}\n' % (dump_json(row)[:-1], b", ".join(split_messages(page)))

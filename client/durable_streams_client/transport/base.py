@@ -1,7 +1,7 @@
 """The interface between the SDK and a cluster, which the ``grpc`` and ``http`` packages implement."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
 from durable_streams_client.types import (
@@ -11,9 +11,11 @@ from durable_streams_client.types import (
     CreateRequest,
     CreateResult,
     HeadResult,
+    KnownStream,
     Listing,
     Offset,
     Page,
+    PrefixEvent,
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
@@ -26,6 +28,8 @@ from durable_streams_client.types import (
 
 DEFAULT_TARGET = "127.0.0.1:4438"
 """The gRPC address of a local node with default settings."""
+
+EmitEvent = Callable[[PrefixEvent], Awaitable[None]]
 
 
 class SubscriptionTransport(Protocol):
@@ -81,6 +85,9 @@ class Transport(Protocol):
     Every operation may raise ``DurableStreamError``.
     """
 
+    watch_includes_data: bool
+    """Whether ``watch_prefix`` also reads the streams. Otherwise its caller must ``follow`` each one."""
+
     @property
     def subscriptions(self) -> SubscriptionTransport:
         """The subscription operations."""
@@ -134,6 +141,15 @@ class Transport(Protocol):
 
         This is a single attempt on one node. After ``UnavailableError``, resume from the last page's ``next_offset``.
         That offset overrides the start position in ``bounds``.
+        """
+        ...
+
+    async def watch_prefix(
+        self, prefix: str, offset: Offset, known: Mapping[str, KnownStream], emit: EmitEvent
+    ) -> None:
+        """Pass the differences from ``known``, and then all changes, to ``emit``, which must record them in ``known``.
+
+        This is a single attempt on one node. ``offset`` applies to the streams that precede ``PrefixListed``.
         """
         ...
 

@@ -9,7 +9,7 @@ Modules:
     limits: Per-call memory and time limits.
     fields: Size limits for every request message and field.
     runner: Error mapping and metrics around each call.
-    streams_servicer, handlers: The ``Streams`` service. Its streaming RPCs are in write, follow and link.
+    streams_servicer, handlers: The ``Streams`` service. Its streaming RPCs are in write, follow, watch_prefix and link.
     write_order: The order of a ``Write`` call's requests while some wait for another shard.
     link_guard: Validation of the requests on a gateway's link.
     control_link, control_admin: The allowlist and the limits of a gateway's calls, and its admin operations.

@@ -242,6 +242,15 @@ def validate_list_request(prefix: str, after: str, limit: int) -> int:
     return limit or DEFAULT_LIST_LIMIT
 
 
+def decode_known_streams(request: pb.WatchPrefixRequest, limits: Limits) -> dict[str, str]:
+    """Validate a ``WatchPrefix`` request, and return the stream ID of each known path."""
+    validation.validate_prefix(request.prefix, "prefix", limits.max_path_bytes)
+    for stream in request.known:
+        if not validation.validate_path(stream.path, "known.path", limits.max_path_bytes).startswith(request.prefix):
+            raise BadRequest("known.path", f"{stream.path!r} does not start with the prefix")
+    return {stream.path: stream.stream_id for stream in request.known}
+
+
 def _decode_content_type(
     request: pb.CreateRequest | pb.AppendRequest | pb.RenewLeaseRequest, limits: Limits
 ) -> str | None:

@@ -15,9 +15,10 @@ from durable_streams_cluster.api.interface import (
     check_json_append,
     resolve_fork_content_type,
 )
+from durable_streams_cluster.api.prefix_watch import PrefixWatch, create_known_streams_limit
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.errors import ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.common.write_once import WriteOnce
@@ -29,6 +30,7 @@ from durable_streams_cluster.grpc_api.errors import NOT_JOINED, RpcFailure, enco
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
+from durable_streams_cluster.grpc_api.watch_prefix import WatchPrefixCall
 from durable_streams_cluster.grpc_api.write import Lookup, WriteCall, count_append
 from durable_streams_cluster.membership.topology import deployment_of
 from durable_streams_cluster.routing.calls import NoStreams
@@ -109,11 +111,12 @@ class StreamsHandlers:
         self.span_factory = span_factory
         self.follow_registry = FollowRegistry(limits, metrics, budget)
         self.draining = False
-        """Whether the node is shutting down and rejects new ``Write`` calls."""
+        """Whether the node is shutting down and rejects new ``Write`` and ``WatchPrefix`` calls."""
         self._validate_path = codec.create_path_validator(limits)
         self._decode_queue = WorkQueue()
-        self._calls: dict[WriteCall | LinkCall, str] = {}
-        """The open ``Write`` and ``Link`` calls, and their peers."""
+        self._calls: dict[WriteCall | LinkCall | WatchPrefixCall, str] = {}
+        """The open ``Write``, ``Link`` and ``WatchPrefix`` calls, and their peers."""
+        self._known_streams = create_known_streams_limit()
 
     def deployment(self) -> str:
         """Return the deployment ID, which never changes once it is known. Until then, return an empty string."""
@@ -124,7 +127,7 @@ class StreamsHandlers:
     def reauthenticate(self) -> None:
         """End all streaming calls, so that their clients reconnect and authenticate again."""
         self.follow_registry.reauthenticate()
-        self._end_bidirectional_calls()
+        self._end_registered_calls()
 
     @property
     def max_append_bytes(self) -> int:
@@ -146,20 +149,20 @@ class StreamsHandlers:
         self.follow_registry.drain()
         if self._backend.value is not None:
             self._backend.value.topology.close()
-        self._end_bidirectional_calls()
+        self._end_registered_calls()
 
     def end_connection_calls(self, peer: str) -> None:
-        """End the ``Write``, ``Follow`` and ``Link`` calls of one connection after their pending replies."""
+        """End the streaming calls of one connection after their pending replies."""
         for call, call_peer in (*self._calls.items(), *self.follow_registry.calls.items()):
             if call_peer == peer:
                 call.end()
 
-    def _end_bidirectional_calls(self) -> None:
+    def _end_registered_calls(self) -> None:
         for call in tuple(self._calls):
             call.end()
 
     @contextmanager
-    def _register(self, call: WriteCall | LinkCall, caller: Caller) -> Iterator[None]:
+    def _register(self, call: WriteCall | LinkCall | WatchPrefixCall, caller: Caller) -> Iterator[None]:
         """Count the call as open during the block, and end it when the caller's credentials expire."""
         self._calls[call] = caller.peer
         try:
@@ -256,6 +259,18 @@ class StreamsHandlers:
         with self._register(call, caller):
             if self.draining or caller.authenticate_nowait() is None:  # The call was not registered during ``accept``.
                 call.end()
+            await call.run()
+
+    async def watch_prefix(
+        self, caller: Caller, request: pb.WatchPrefixRequest, send: Callable[[pb.WatchPrefixResponse], Awaitable[None]]
+    ) -> None:
+        """Serve a ``WatchPrefix`` call."""
+        if self.draining:
+            raise ShuttingDown("this node is shutting down; resume on another node")
+        known = codec.decode_known_streams(request, self._limits)
+        watch = PrefixWatch(self._joined.streams, request.prefix, known, self._known_streams)
+        call = WatchPrefixCall(self.follow_registry, watch, send)
+        with self.follow_registry.count_read(caller.principal, 0), self._register(call, caller):
             await call.run()
 
     async def watch_topology(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:

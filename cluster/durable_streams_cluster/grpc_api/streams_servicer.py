@@ -84,6 +84,14 @@ class _StreamsServicer(StreamsServicer):
         # Each read is charged and authorized on its own.
         await self._runner.run_streaming("Follow", context, allow_any_principal, follow, requests=0)
 
+    async def WatchPrefix(self, request: pb.WatchPrefixRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
+        await self._runner.run_streaming(
+            "WatchPrefix",
+            context,
+            lambda principal: principal.check_list(request.prefix),
+            lambda caller: self._handlers.watch_prefix(caller, request, context.write),
+        )
+
     async def WatchTopology(self, request: pb.TopologyRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         await self._runner.run_streaming(
             "WatchTopology", context, allow_any_principal, lambda _: self._handlers.watch_topology(context.write)

@@ -1206,6 +1206,126 @@ class FollowResponse(_message.Message):
 Global___FollowResponse: _TypeAlias = FollowResponse  # noqa: Y015
 
 @_typing.final
+class WatchPrefixRequest(_message.Message):
+    """The request may have at most 2 MiB."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    KNOWN_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
+    """As in ListRequest."""
+    @_builtins.property
+    def known(self) -> _containers.RepeatedCompositeFieldContainer[Global___KnownStream]:
+        """The streams that earlier calls have reported and not deleted."""
+
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.str = ...,
+        known: _abc.Iterable[Global___KnownStream] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["known", b"known", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchPrefixRequest: _TypeAlias = WatchPrefixRequest  # noqa: Y015
+
+@_typing.final
+class KnownStream(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    STREAM_ID_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """Must start with the prefix."""
+    stream_id: _builtins.str
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        stream_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "stream_id", b"stream_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KnownStream: _TypeAlias = KnownStream  # noqa: Y015
+
+@_typing.final
+class WatchPrefixResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATED_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
+    INTERRUPTED_FIELD_NUMBER: _builtins.int
+    deleted: _builtins.str
+    """The path of a known stream that was deleted or has expired."""
+    listed: _builtins.bool
+    """Every stream that existed before the call has been reported. Repeated after each recovery from an interruption."""
+    @_builtins.property
+    def created(self) -> Global___CreatedStream:
+        """A stream exists that the client does not know. If it replaces a known stream, `deleted` comes first."""
+
+    @_builtins.property
+    def interrupted(self) -> Global___Error:
+        """A shard cannot be watched at present. The server keeps trying, and continues with the other shards."""
+
+    def __init__(
+        self,
+        *,
+        created: Global___CreatedStream | None = ...,
+        deleted: _builtins.str = ...,
+        listed: _builtins.bool = ...,
+        interrupted: Global___Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "deleted", b"deleted", "event", b"event", "interrupted", b"interrupted", "listed", b"listed"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "deleted", b"deleted", "event", b"event", "interrupted", b"interrupted", "listed", b"listed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["created", "deleted", "listed", "interrupted"]  # noqa: Y015
+    _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
+
+Global___WatchPrefixResponse: _TypeAlias = WatchPrefixResponse  # noqa: Y015
+
+@_typing.final
+class CreatedStream(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    STREAM_ID_FIELD_NUMBER: _builtins.int
+    HEAD_FIELD_NUMBER: _builtins.int
+    IS_FROM_LISTING_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    stream_id: _builtins.str
+    """As in Page. A page with another ID belongs to another stream at the same path."""
+    is_from_listing: _builtins.bool
+    """Whether a listing found the stream. Otherwise it was created during the call."""
+    @_builtins.property
+    def head(self) -> Global___HeadResponse: ...
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        stream_id: _builtins.str = ...,
+        head: Global___HeadResponse | None = ...,
+        is_from_listing: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "is_from_listing", b"is_from_listing", "path", b"path", "stream_id", b"stream_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreatedStream: _TypeAlias = CreatedStream  # noqa: Y015
+
+@_typing.final
 class Page(_message.Message):
     """Consecutive, complete appends of one stream."""
 

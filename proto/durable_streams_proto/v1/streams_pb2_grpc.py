@@ -79,6 +79,11 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequestBatch.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowResponseBatch.FromString,
                 _registered_method=True)
+        self.WatchPrefix = channel.unary_stream(
+                '/durable_streams.v1.Streams/WatchPrefix',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.WatchPrefixRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.WatchPrefixResponse.FromString,
+                _registered_method=True)
         self.Write = channel.stream_stream(
                 '/durable_streams.v1.Streams/Write',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.WriteRequestBatch.SerializeToString,
@@ -173,6 +178,17 @@ class StreamsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WatchPrefix(self, request, context):
+        """Reports the streams under a prefix: those that exist, and those that are created or deleted later. Use Follow to read
+        them. Requires the `list` scope, counts as one live read, and fails with TOO_LARGE if more than 10,000 streams match.
+
+        The server keeps no state between calls. After UNAVAILABLE, call any node with the streams that have been reported and
+        not deleted. It then reports only the differences. A stream that is deleted soon after its creation may be omitted.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Write(self, request_iterator, context):
         """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
@@ -261,6 +277,11 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.Follow,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequestBatch.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.FollowResponseBatch.SerializeToString,
+            ),
+            'WatchPrefix': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchPrefix,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.WatchPrefixRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.WatchPrefixResponse.SerializeToString,
             ),
             'Write': grpc.stream_stream_rpc_method_handler(
                     servicer.Write,
@@ -521,6 +542,33 @@ class Streams(object):
             '/durable_streams.v1.Streams/Follow',
             durable__streams__proto_dot_v1_dot_streams__pb2.FollowRequestBatch.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.FollowResponseBatch.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchPrefix(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/durable_streams.v1.Streams/WatchPrefix',
+            durable__streams__proto_dot_v1_dot_streams__pb2.WatchPrefixRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.WatchPrefixResponse.FromString,
             options,
             channel_credentials,
             insecure,

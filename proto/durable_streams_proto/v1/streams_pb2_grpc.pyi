@@ -78,6 +78,13 @@ class StreamsStub:
 
     The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
     """
+    WatchPrefix: _grpc.UnaryStreamMultiCallable[_streams_pb2.WatchPrefixRequest, _streams_pb2.WatchPrefixResponse]
+    """Reports the streams under a prefix: those that exist, and those that are created or deleted later. Use Follow to read
+    them. Requires the `list` scope, counts as one live read, and fails with TOO_LARGE if more than 10,000 streams match.
+
+    The server keeps no state between calls. After UNAVAILABLE, call any node with the streams that have been reported and
+    not deleted. It then reports only the differences. A stream that is deleted soon after its creation may be omitted.
+    """
     Write: _grpc.StreamStreamMultiCallable[_streams_pb2.WriteRequestBatch, _streams_pb2.WriteResponseBatch]
     """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
@@ -142,6 +149,13 @@ class StreamsAsyncStub(StreamsStub):
     Flow control is per read. The client must keep receiving from the call, and withhold credit to slow a read down.
 
     The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
+    """
+    WatchPrefix: _aio.UnaryStreamMultiCallable[_streams_pb2.WatchPrefixRequest, _streams_pb2.WatchPrefixResponse]  # type: ignore[assignment]
+    """Reports the streams under a prefix: those that exist, and those that are created or deleted later. Use Follow to read
+    them. Requires the `list` scope, counts as one live read, and fails with TOO_LARGE if more than 10,000 streams match.
+
+    The server keeps no state between calls. After UNAVAILABLE, call any node with the streams that have been reported and
+    not deleted. It then reports only the differences. A stream that is deleted soon after its creation may be omitted.
     """
     Write: _aio.StreamStreamMultiCallable[_streams_pb2.WriteRequestBatch, _streams_pb2.WriteResponseBatch]  # type: ignore[assignment]
     """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
@@ -258,6 +272,19 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         Flow control is per read. The client must keep receiving from the call, and withhold credit to slow a read down.
 
         The server sends its initial metadata immediately. "ds-max-reads" is the maximum number of open reads on the call.
+        """
+
+    @_abc_1.abstractmethod
+    def WatchPrefix(
+        self,
+        request: _streams_pb2.WatchPrefixRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_streams_pb2.WatchPrefixResponse], _abc.AsyncIterator[_streams_pb2.WatchPrefixResponse]]:
+        """Reports the streams under a prefix: those that exist, and those that are created or deleted later. Use Follow to read
+        them. Requires the `list` scope, counts as one live read, and fails with TOO_LARGE if more than 10,000 streams match.
+
+        The server keeps no state between calls. After UNAVAILABLE, call any node with the streams that have been reported and
+        not deleted. It then reports only the differences. A stream that is deleted soon after its creation may be omitted.
         """
 
     @_abc_1.abstractmethod

@@ -7,12 +7,14 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
 from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
 
+from durable_streams_client import Client, PrefixEvent, StreamClosed
 from durable_streams_client.cli import main
 from tests.support.server_process import LOOPBACK, Server
 
@@ -259,6 +261,33 @@ def test_unreachable_target_suggests_starting_a_node(run: Run, monkeypatch: pyte
     assert f"cannot connect to {LOOPBACK}:1. Next step: start a node with durable-streams serve" in err
     monkeypatch.setenv("DURABLE_STREAMS_TARGET", "nonsense")
     assert "environment DURABLE_STREAMS_TARGET" in run("read", "x")[2]
+
+
+def test_tail_labels_streams_under_prefix(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    follow_prefix, prefix = Client.follow_prefix, f"{uuid4().hex}/"
+
+    async def follow_until_closed(client: Client, *args: str) -> AsyncIterator[PrefixEvent]:
+        async with aclosing(follow_prefix(client, *args)) as events:
+            async for event in events:
+                yield event
+                if isinstance(event, StreamClosed):
+                    return
+
+    monkeypatch.setattr(Client, "follow_prefix", follow_until_closed)
+    text, messages = f"{prefix}text", f"{prefix}json"
+    run("append", text, "a\nb", "--create", "--close")
+    run("append", messages, "[1, 2.50]", "--batch-json", "--create", "--close")
+    assert run("tail", "--prefix", f"{prefix}t") == (0, "", "")
+    assert run("tail", "--prefix", f"{prefix}t", "--offset", "-1") == (0, f"{text}\ta\n{text}\tb\n", "")
+    assert run("tail", "--prefix", f"{prefix}j", "--offset", "-1")[1] == f"{messages}\t1\n{messages}\t2.50\n"
+    output = run("tail", "--prefix", f"{prefix}j", "--offset", "-1", "-o", "json")[1]
+    records = [json.loads(line) for line in output.splitlines()]
+    assert [(record["path"], record["event"], record.get("messages")) for record in records] == [
+        (messages, "created", None),
+        (messages, "data", [1, 2.5]),
+        (messages, "closed", None),
+    ]
+    assert "cannot be combined with -n" in run("tail", "--prefix", prefix, "-n", "1")[2]
 
 
 def test_tail_exits_cleanly_when_pipe_closes(server: Server) -> None:

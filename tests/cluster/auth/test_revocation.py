@@ -159,7 +159,7 @@ async def test_fails_streaming_call_that_is_blocked(method: MethodDescriptor, mo
         grpc_node(authenticator=authenticator, admin=admin) as node,
         grpc.aio.insecure_channel(node.target) as channel,
     ):
-        for handler in ("follow", "write", "link", "watch_topology"):
+        for handler in ("follow", "write", "link", "watch_prefix", "watch_topology"):
             monkeypatch.setattr(node.handlers, handler, block)
         token = tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/", "admin"])
         call: Any = channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")(

@@ -321,6 +321,7 @@ RPCS: Mapping[str, Row] = {
         lambda t: t.rpc("Streams.Follow", requests=[{"read_id": 1, "start": {"path": t.stream}}]), "read", [LIVE_READS]
     ),
     "Streams.List": Row(lambda t: t.rpc("Streams.List", prefix=f"{t.name}/"), "list"),
+    "Streams.WatchPrefix": Row(lambda t: t.rpc("Streams.WatchPrefix", prefix=f"{t.name}/"), "list", [LIVE_READS]),
     "Streams.WatchTopology": Row(rpc("Streams.WatchTopology"), ""),
     "Streams.Link": Row(rpc("Streams.Link"), "", allowed="PERMISSION_DENIED"),
     "Admin.Status": Row(rpc("Admin.Status"), "admin"),

@@ -182,6 +182,13 @@ def decode_list(response: pb.ListResponse) -> types.Listing:
     return types.Listing(streams, response.next or None)
 
 
+def decode_created(created: pb.CreatedStream, offset: types.Offset) -> types.StreamCreated:
+    """Decode a stream of a ``WatchPrefix`` call. ``offset`` is ``START`` or ``NOW``, for existing streams."""
+    head = created.head
+    start = head.next_offset if offset == types.NOW and created.is_from_listing else types.START
+    return types.StreamCreated(created.path, created.stream_id, head.content_type, head.metadata, start)
+
+
 def decode_page(message: pb.Page) -> types.Page:
     """Decode a page."""
     # Slicing a repeated field is several times faster than iterating over it.

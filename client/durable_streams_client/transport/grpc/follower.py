@@ -72,7 +72,7 @@ class Follower:
             path=path,
             offset=offset,
             max_bytes=max_bytes,
-            window_bytes=WINDOW_BYTES,
+            window_bytes=bounds.window_bytes or WINDOW_BYTES,
             tail=bounds.tail,
             since_ms=bounds.since_ms,
             limit=bounds.limit,
@@ -117,10 +117,10 @@ class _LiveRead:
         received_bytes: The cost of the received pages that has not been returned as credit.
     """
 
-    __slots__ = ("_call", "_id", "items", "received_bytes")
+    __slots__ = ("_call", "_id", "_window_bytes", "items", "received_bytes")
 
-    def __init__(self, call: "_Call", read_id: int) -> None:
-        self._call, self._id = call, read_id
+    def __init__(self, call: "_Call", read_id: int, window_bytes: int) -> None:
+        self._call, self._id, self._window_bytes = call, read_id, window_bytes
         self.items: asyncio.Queue[Page | Exception | None] = asyncio.Queue()
         self.received_bytes = 0
 
@@ -131,7 +131,7 @@ class _LiveRead:
 
     def return_credit(self) -> None:
         """Return credit in steps of at least half a window. The consumer must have taken all received pages."""
-        if self.received_bytes >= WINDOW_BYTES // 2:
+        if self.received_bytes >= self._window_bytes // 2:
             self._call.send(pb.FollowRequest(read_id=self._id, credit_bytes=self.received_bytes))
             self.received_bytes = 0
 
@@ -155,7 +155,7 @@ class _Call:
 
     def start(self, start: pb.FollowStart) -> _LiveRead:
         read_id = next(self._read_ids)
-        read = self._reads[read_id] = _LiveRead(self, read_id)
+        read = self._reads[read_id] = _LiveRead(self, read_id, start.window_bytes)
         self.send(pb.FollowRequest(read_id=read_id, start=start))
         return read
 

@@ -1,7 +1,7 @@
 """The gRPC transport: one channel per node, reads from the stream's shard, and writes through ``writer``."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -12,6 +12,7 @@ from durable_streams_client import errors
 from durable_streams_client._internal import encoding
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.transport.advice import find_advice
+from durable_streams_client.transport.base import EmitEvent
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DEPLOYMENT_KEY, is_other_deployment
 from durable_streams_client.transport.grpc import codec
@@ -24,6 +25,7 @@ from durable_streams_client.transport.grpc.writer import Writer, WriterPool
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
+    START,
     UNBOUNDED,
     AppendRequest,
     AppendResult,
@@ -31,12 +33,15 @@ from durable_streams_client.types import (
     CreateResult,
     DeleteRequest,
     HeadResult,
+    KnownStream,
     Listing,
     Offset,
     Page,
+    PrefixListed,
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
+    StreamDeleted,
     Token,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -83,6 +88,8 @@ _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 
 class GrpcTransport:
     """The gRPC implementation of ``Transport``."""
+
+    watch_includes_data = False
 
     def __init__(self, targets: Sequence[str], token: Token | None = None, tls: Tls | None = None) -> None:
         """Configure the transport. Channels are opened on first use.
@@ -186,6 +193,31 @@ class GrpcTransport:
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of one read on the ``Follow`` RPC."""
         return self._follower.follow(path, offset, max_bytes, bounds)
+
+    async def watch_prefix(
+        self, prefix: str, offset: Offset, known: Mapping[str, KnownStream], emit: EmitEvent
+    ) -> None:
+        """Call ``WatchPrefix``."""
+        streams = [pb.KnownStream(path=path, stream_id=stream.stream_id) for path, stream in known.items()]
+        routes = self._table.default
+        target = routes.choose(loop_time())
+        request = pb.WatchPrefixRequest(prefix=prefix, known=streams)
+        call = self._stub(target).WatchPrefix(request, metadata=self._metadata())
+        try:
+            async with routes.interrupt_if_stale(target):
+                await _emit_prefix_events(call, offset, emit)
+        except grpc.aio.AioRpcError as error:
+            failure = decode_status(target, error)
+            if isinstance(failure, errors.UnavailableError) or is_other_deployment(failure):
+                routes.mark_failed(target, loop_time())
+            raise failure from None
+        except asyncio.CancelledError:
+            if not self._closed.is_set():
+                raise
+            raise errors.ClientClosedError("this client was closed") from None
+        finally:
+            call.cancel()
+        routes.mark_failed(target, loop_time())
 
     def link(self, target: str, shard: int) -> "grpc.aio.StreamStreamCall[pb.LinkFrames, pb.LinkFrames]":
         """Start a ``Link`` call for a shard on one node. Only gateways use this."""
@@ -327,6 +359,23 @@ def create_metadata_provider(token: Token | None) -> MetadataProvider:
     if token is None:
         return tuple
     return lambda: (("authorization", f"Bearer {encoding.resolve_token(token)}"),)
+
+
+async def _emit_prefix_events(call: AsyncIterable[pb.WatchPrefixResponse], offset: Offset, emit: EmitEvent) -> None:
+    """Emit the events of a ``WatchPrefix`` call. Return if another node should take over."""
+    is_listed = False
+    async for response in call:
+        match response.WhichOneof("event"):
+            case "created":
+                await emit(codec.decode_created(response.created, START if is_listed else offset))
+            case "deleted":
+                await emit(StreamDeleted(response.deleted))
+            case "listed":
+                is_listed = True
+                await emit(PrefixListed())
+            case "interrupted" if is_listed:
+                # If the next node cannot list the shard either, its call continues and reports the other shards.
+                return
 
 
 async def _read_page(

@@ -3,5 +3,6 @@
 - ``transport``: connections and retries. Only this module and ``asgi`` need the ``[http]`` extra.
 - ``asgi``: in-process requests to an ASGI application.
 - ``subscriptions``: the subscription API.
+- ``prefix``, ``sse``: the multiplexed read of a prefix, and the parsing of server-sent events.
 - ``codec``: request building, response parsing and error mapping.
 """

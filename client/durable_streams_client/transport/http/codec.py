@@ -307,7 +307,7 @@ def decode_page(params: Mapping[str, str], response: Response) -> types.Page:
         raise DurableStreamError("the server does not support tail or since: its response has no Stream-Start-Offset")
     up_to_date = "stream-up-to-date" in response.headers
     content_type = response.headers.get("content-type", "")
-    body = _strip_array(response.body) if types.is_json(content_type) else response.body
+    body = strip_array(response.body) if types.is_json(content_type) else response.body
     bodies = (body,) if body else ()
     start = start or (params["offset"] if bodies else end)
     at_start = response.headers.get("stream-at-start") == "true"
@@ -329,7 +329,7 @@ def next_params(page: types.Page, response: Response, limit: int | None) -> dict
     return params
 
 
-def _strip_array(body: bytes) -> bytes:
+def strip_array(body: bytes) -> bytes:
     """Return the contents of a JSON array without the brackets."""
     array = body.strip()
     if not array:

@@ -3,9 +3,10 @@
 import asyncio
 import contextlib
 import ssl
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Mapping
 from dataclasses import replace
 from functools import cache, partial
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 import httpx
@@ -14,10 +15,12 @@ from durable_streams_client import errors
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice, with_advice
+from durable_streams_client.transport.base import EmitEvent
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
-from durable_streams_client.transport.http import codec
+from durable_streams_client.transport.http import codec, sse
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
+from durable_streams_client.transport.http.prefix import PrefixDecoder, encode_request
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.retry_loop import retry_request
 from durable_streams_client.transport.tls import Tls
@@ -28,6 +31,7 @@ from durable_streams_client.types import (
     CreateRequest,
     CreateResult,
     HeadResult,
+    KnownStream,
     Listing,
     Offset,
     Page,
@@ -43,6 +47,8 @@ ATTEMPT_TIMEOUT_S = 40.0
 MAX_CONNECTIONS = 200
 PROBE_SEQ = 2**53 - 1
 """A producer sequence number that no stream expects. The rejection reports the one that it does expect."""
+
+T = TypeVar("T")
 
 
 @cache
@@ -64,6 +70,8 @@ class HttpTransport:
 
     Appends to a stream are sent one at a time, because requests on different connections could be reordered.
     """
+
+    watch_includes_data = True
 
     def __init__(
         self,
@@ -101,7 +109,7 @@ class HttpTransport:
         self._append_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """One lock per path, which keeps a single append in flight."""
         self._appends: set[asyncio.Task[AppendResult]] = set()
-        self._requests: set[asyncio.Task[httpx.Response]] = set()
+        self._requests: set[asyncio.Future[Any]] = set()
         self._params = dict(params or {})
         self._pin = DeploymentPin()
         self._closed = False
@@ -247,6 +255,34 @@ class HttpTransport:
                 return
             params = codec.next_params(page, response, bounds.limit)
 
+    async def watch_prefix(
+        self, prefix: str, offset: Offset, known: Mapping[str, KnownStream], emit: EmitEvent
+    ) -> None:
+        """Send a multiplexed read."""
+        self._check_open()
+        headers = [*self._common_headers(), (b"content-type", b"application/json")]
+        params, body = {**self._params, "live": "sse"}, encode_request(prefix, offset, known)
+        request = self._client.build_request("POST", f"{self._base}/", params=params, headers=headers, content=body)
+        try:
+            await self._start_request(self._read_prefix_events(request, PrefixDecoder(known), emit))
+        except asyncio.CancelledError:
+            if not self._closed:
+                raise
+            raise errors.ClientClosedError("this client was closed") from None
+        except httpx.RequestError as error:
+            raise errors.UnavailableError(f"no response from {self._base}: {self._describe(error)}") from None
+
+    async def _read_prefix_events(self, request: httpx.Request, decoder: PrefixDecoder, emit: EmitEvent) -> None:
+        async with contextlib.aclosing(await self._client.send(request, stream=True)) as response:
+            self._check_deployment(response)
+            if not response.headers.get("content-type", "").startswith("text/event-stream"):
+                result = codec.Response(response.status_code, response.headers, await response.aread())
+                raise decode_error(result, "POST", request.url.raw_path.decode(), [])
+            async for events in sse.split_events(response.aiter_bytes()):
+                for event in events:
+                    if (decoded := decoder.decode(sse.parse_event(event))) is not None:
+                        await emit(decoded)
+
     # -------------------------------------------------------------------------------------------------------- requests
 
     async def _request(
@@ -281,23 +317,21 @@ class HttpTransport:
         client: httpx.AsyncClient | None = None,
     ) -> codec.Response:
         self._check_open()
-        common = self._build_headers() if self._static_headers is None else self._static_headers
+        common = self._common_headers()
         if any(name == b"authorization" for name, _ in headers):  # A worker's lease token replaces the client's token.
             common = [header for header in common if header[0] != b"authorization"]
         url = f"{self._base}/{codec.quote_path(path)}" if path else self._base
         remaining_s = max(min(ATTEMPT_TIMEOUT_S, deadline_s - loop_time()), 0.001)
-        request = asyncio.ensure_future(
+        request = self._start_request(
             (client or self._client).request(
                 method,
                 url,
-                headers=[*common, *headers, (b"stream-deployment", self._pin.deployment.encode() or b"unknown")],
+                headers=[*common, *headers],
                 content=body,
                 params={**self._params, **(params or {})} or None,
                 timeout=httpx.Timeout(remaining_s, connect=min(CONNECT_TIMEOUT_S, remaining_s)),
             )
         )
-        self._requests.add(request)
-        request.add_done_callback(self._requests.discard)
         try:
             response = await request
         except asyncio.CancelledError:
@@ -325,6 +359,17 @@ class HttpTransport:
             raw_path = response.request.url.raw_path.decode()
             raise decode_error(result, method, raw_path, headers)
         return result
+
+    def _common_headers(self) -> codec.Headers:
+        headers = self._build_headers() if self._static_headers is None else self._static_headers
+        return [*headers, (b"stream-deployment", self._pin.deployment.encode() or b"unknown")]
+
+    def _start_request(self, request: Awaitable[T]) -> "asyncio.Future[T]":
+        """Run a request in a task that ``aclose`` cancels."""
+        task = asyncio.ensure_future(request)
+        self._requests.add(task)
+        task.add_done_callback(self._requests.discard)
+        return task
 
     def _check_deployment(self, response: httpx.Response) -> None:
         """Pin the first deployment that responds. Raise BadRequestError if another one has rejected the request."""

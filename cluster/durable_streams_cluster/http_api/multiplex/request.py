@@ -79,7 +79,11 @@ class PrefixEntry(msgspec.Struct, forbid_unknown_fields=True):
     @property
     def prefix(self) -> str:
         """The decoded prefix."""
-        return unquote(self.url)
+        return unquote(self.url.partition("?")[0])
+
+    def stream_entry(self, path: str, offset: str) -> StreamEntry:
+        """Return the entry of a stream under this prefix. It inherits the prefix's query."""
+        return StreamEntry(f"{quote(path)}?{self.url.partition('?')[2]}", offset, self.label(path))
 
     def label(self, path: str) -> str:
         """Return the label of a stream under this prefix."""

@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any
-from urllib.parse import quote
 
 import msgspec
 
@@ -303,9 +302,7 @@ class _Response:
 
     async def _add_member(self, entry: PrefixEntry, path: str, stream_id: str, offset: str) -> None:
         if entry.include is Include.DATA:
-            await self._add_read(
-                StreamRead(StreamEntry(quote(path), offset, entry.label(path)), self._outbox, stream_id)
-            )
+            await self._add_read(StreamRead(entry.stream_entry(path, offset), self._outbox, stream_id))
 
 
 def _error_fields(error: Response) -> dict[str, object]:

@@ -1,0 +1,100 @@
+"""Authorization of each stream of a multiplexed read, for ``ReadProxy``."""
+
+import json
+import re
+from collections.abc import Awaitable, Callable
+from typing import Any
+from urllib.parse import parse_qsl, quote, unquote, urlencode
+
+from durable_streams_client.transport.http.sse import parse_event
+
+FORWARDED_PARAMS = (
+    "offset",
+    "live",
+    "cursor",
+    "tail",
+    "before",
+    "since",
+    "limit",
+    "paged",
+    "data_encoding",
+    "lastEventId",
+)
+MAX_ENTRIES = {"streams": 10_000, "prefixes": 100}
+"""The server's limits. They also bound the number of authorization checks before the request is forwarded."""
+
+Entries = dict[str, list[dict[str, Any]]]
+"""The ``streams`` and ``prefixes`` of a request."""
+
+_VISIBLE_ASCII = re.compile(r"[!-~]*")
+_DENIAL = b'{"status":403,"code":"forbidden","message":"not authorized to read this stream","retrying":false}'
+
+
+def is_valid_path(path: str) -> bool:
+    """Return whether a path has no empty or dot segment, with which it could bypass the authorization check."""
+    return {"", ".", ".."}.isdisjoint(path.split("/"))
+
+
+class MultiplexFilter:
+    """The filter of one request and its response.
+
+    An entry's ID has no space. A label with a space therefore always ends with a URL that the server has chosen.
+
+    Attributes:
+        denials: The ``error`` events of the entries that were removed from the request.
+    """
+
+    def __init__(self, allow: Callable[[str], Awaitable[bool]]) -> None:
+        self._allow = allow
+        self._decisions: dict[str, bool] = {}
+        """Whether each stream under a prefix is allowed, by its URL."""
+        self.denials: list[bytes] = []
+
+    async def filter_request(self, request: Entries) -> bytes:
+        """Return a body with only the allowed entries, or no bytes if there are none."""
+        allowed: dict[str, list[object]] = {}
+        for kind, entries in request.items():
+            for entry in entries:
+                encoded_path, _, query = entry["url"].partition("?")
+                path = unquote(encoded_path)
+                # A prefix may end anywhere in a path.
+                if is_valid_path(path if kind == "streams" else f"{path}x") and await self._allow(path):
+                    # Encode the URL again, so that the server reads exactly the path that was checked.
+                    query = urlencode([pair for pair in parse_qsl(query) if pair[0] in FORWARDED_PARAMS])
+                    allowed.setdefault(kind, []).append(entry | {"url": f"{quote(path)}?{query}".removesuffix("?")})
+                else:
+                    self.denials.append(b"event: error\ndata:%b\nid:%b\n\n" % (_DENIAL, entry["id"].encode()))
+        return json.dumps(allowed, separators=(",", ":")).encode() if allowed else b""
+
+    async def allows_event(self, raw_event: bytes) -> bool:
+        """Return whether the client may receive an event of the response."""
+        event = parse_event(raw_event)
+        _, is_under_prefix, url = event.id.partition(" ")
+        if not is_under_prefix:
+            return True
+        if url not in self._decisions:
+            self._decisions[url] = await self._allow(unquote(url))
+        # The next stream at this path may have another owner.
+        return self._decisions.pop(url) if event.type == "deleted" else self._decisions[url]
+
+
+def decode_request(body: bytes) -> Entries:
+    """Return the entries of a request, each with a URL and an ID. The server validates their other fields.
+
+    Raises:
+        ValueError: The request is invalid.
+    """
+    try:
+        request: Entries = json.loads(body)
+        if any(len(entries) > MAX_ENTRIES[kind] for kind, entries in request.items()):
+            raise ValueError(f"the request has too many entries; the limits are {MAX_ENTRIES}")
+        entries = [entry for entries in request.values() for entry in entries]
+        for entry in entries:
+            entry["id"] = entry.get("id") or entry["url"] or "*"
+            if not _VISIBLE_ASCII.fullmatch(entry["url"] + entry["id"]):
+                raise ValueError("a url or an id must consist of visible ASCII characters, without spaces")
+    except (AttributeError, KeyError, TypeError, RecursionError):
+        raise ValueError('the body must have the form {"streams": [{"url": ...}], "prefixes": [...]}') from None
+    if not entries or len({entry["id"] for entry in entries}) < len(entries):
+        raise ValueError("the body must name at least one stream or prefix, and their IDs must differ")
+    return request

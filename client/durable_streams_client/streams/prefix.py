@@ -1,0 +1,131 @@
+"""Following of all streams under a prefix, across node failures."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from random import SystemRandom
+
+from durable_streams_client import errors
+from durable_streams_client._internal.retry import Backoff
+from durable_streams_client.streams.fetcher import PageFetcher
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.session import Session
+from durable_streams_client.types import (
+    NOW,
+    START,
+    KnownStream,
+    Offset,
+    PrefixEvent,
+    PrefixListed,
+    ReadBounds,
+    StreamClosed,
+    StreamCreated,
+    StreamData,
+    StreamDeleted,
+    StreamFailed,
+)
+
+MAX_QUEUED_EVENTS = 16
+PAGE_BYTES = 64 * 1024
+"""The page size and the flow-control window of each read. It is small because a prefix has up to 10,000 reads."""
+
+
+class PrefixFollower:
+    """The watch on one prefix, and the reads of its streams if the watch does not include their data."""
+
+    def __init__(self, session: Session, prefix: str, offset: Offset) -> None:
+        self._session = session
+        self._prefix = prefix
+        self._offset = offset
+        self._is_listed = False
+        self._known: dict[str, KnownStream] = {}
+        """The state after the last queued event, from which the watch resumes."""
+        self._reads: dict[str, asyncio.Task[None]] = {}
+        self._queue: asyncio.Queue[PrefixEvent | Exception] = asyncio.Queue(MAX_QUEUED_EVENTS)
+        self._backoff = Backoff(SystemRandom().random)
+
+    async def events(self) -> AsyncGenerator[PrefixEvent, None]:
+        """Yield the events. Closing the generator cancels all requests."""
+        watch = asyncio.create_task(self._watch_loop())
+        try:
+            while True:
+                match event := await self._queue.get():
+                    case Exception():
+                        raise event
+                    case StreamFailed(_, errors.AuthenticationError() | errors.ClientClosedError() as error):
+                        raise error
+                    case StreamData(path, page):
+                        if page.bodies:
+                            yield event
+                        if page.closed:
+                            yield StreamClosed(path)
+                    case _:
+                        yield event
+        finally:
+            tasks = [watch, *self._reads.values()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _watch_loop(self) -> None:
+        while True:
+            retry_after_s = 0.0
+            try:
+                await self._session.transport.watch_prefix(self._prefix, self._offset, self._known, self._enqueue)
+            except Exception as error:
+                if not (isinstance(error, errors.DurableStreamError) and (error.retryable or error.maybe_applied)):
+                    await self._queue.put(error)
+                    return
+                retry_after_s = getattr(error, "retry_after_s", 0.0)
+            await asyncio.sleep(self._backoff.next_delay_s(retry_after_s))
+
+    async def _enqueue(self, event: PrefixEvent) -> None:
+        """Queue an event, and then record it. If the wait is cancelled, the next watch reports the event again."""
+        if isinstance(event, StreamDeleted) and (read := self._reads.pop(event.path, None)):
+            read.cancel()  # No data may follow the deletion.
+        if isinstance(event, PrefixListed):
+            self._backoff.reset()
+            if self._is_listed:
+                return
+        await self._queue.put(event)
+        match event:
+            case StreamCreated():
+                self._known[event.path] = KnownStream(event.stream_id, event.offset)
+                if not self._session.transport.watch_includes_data:
+                    self._reads[event.path] = asyncio.create_task(self._read(event))
+            case StreamData(path, page):
+                self._known[path].offset = None if page.closed else page.next_offset
+            case StreamFailed(path) | StreamClosed(path):
+                self._known[path].offset = None
+            case StreamDeleted(path):
+                del self._known[path]
+            case PrefixListed():
+                self._is_listed, self._offset = True, START
+
+    async def _read(self, created: StreamCreated) -> None:
+        """Queue the pages of one stream. If the stream is deleted or replaced, stop and let the watch report that."""
+
+        async def resolve_start() -> Offset:
+            return created.offset
+
+        stream, bounds = Stream(self._session, created.path, None), ReadBounds(window_bytes=PAGE_BYTES)
+        try:
+            async with aclosing(PageFetcher(self._session, stream, resolve_start, PAGE_BYTES, bounds, None)) as pages:
+                async for page in pages:
+                    if page.stream_id != created.stream_id:
+                        return
+                    await self._enqueue(StreamData(created.path, page))
+        except errors.DurableStreamError as error:
+            if not await self._is_deleted(created, error):
+                await self._enqueue(StreamFailed(created.path, error))
+
+    async def _is_deleted(self, created: StreamCreated, error: errors.DurableStreamError) -> bool:
+        """Return whether a read has failed because its stream no longer exists."""
+        if isinstance(error, errors.RetentionGoneError):  # The offset of a replaced stream gets this error too.
+            try:
+                tail = await self._session.transport.read(created.path, NOW, 0, self._session.timeout())
+            except errors.DurableStreamError as lookup_error:
+                error = lookup_error
+            else:
+                return tail.stream_id != created.stream_id
+        return isinstance(error, errors.StreamNotFoundError)
