@@ -9,7 +9,6 @@ import pytest
 from durable_streams_client import Producer, ProducerConfig
 from durable_streams_client import errors as e
 from durable_streams_client._internal.retry import to_unknown_outcome
-from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams.producer import BUFFERED_RECORD_OVERHEAD_BYTES
 from durable_streams_client.types import AppendResult
 from tests.client.fake_transport import FakeTransport, make_client, settle
@@ -174,7 +173,7 @@ async def test_closing_the_client_fails_lingering_records_at_once() -> None:
     client = make_client(FakeTransport())
     ack = await client.stream("s").producer(config=ProducerConfig(linger_s=9)).append("a")
     await client.aclose()
-    assert isinstance(ack.exception(), ClientClosedError)
+    assert isinstance(ack.exception(), e.ClientClosedError)
 
 
 async def test_replaces_only_last_unsent_record() -> None:
