@@ -9,7 +9,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -43,14 +43,20 @@ def find_chromium() -> str:
 
 
 @contextmanager
-def serve_pages(reports: Reports) -> Iterator[str]:
-    """Serve the test pages and npm packages, queue the reports that pages post, and yield the origin."""
+def serve_pages(reports: Reports, mint_token: Callable[[], str] | None = None) -> Iterator[str]:
+    """Serve the test pages and npm packages, queue the reports that pages post, and yield the origin.
+
+    ``/token`` responds with the result of ``mint_token``.
+    """
 
     class Handler(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_GET(self) -> None:
             path = self.path.split("?")[0].lstrip("/")
+            if path == "token" and mint_token is not None:
+                self._respond(200, mint_token().encode(), "text/plain")
+                return
             root = (npm.packages() if path.startswith("node_modules/") else HERE).resolve()
             source = (root / path).resolve()
             if not source.suffix:  # npm packages import their own modules without an extension.

@@ -230,4 +230,6 @@ def check_serves(server: Server) -> None:
             assert (response.status, response.read()) == (200, b"first")
         with open_url(f"{server.url}/console/main.js", timeout=30) as response:
             assert response.headers.get_content_type() == "text/javascript"
+        with open_url(f"{server.url}/durable-streams.js", timeout=30) as response:
+            assert response.read() == (ROOT / "client/js/durable-streams.js").read_bytes()
         assert server.stop() == 0

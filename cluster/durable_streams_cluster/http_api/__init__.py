@@ -16,6 +16,7 @@ Modules:
     admin: Cluster status and leadership transfer.
     whoami: The description of the caller and its permissions.
     extensions: The interface through which features add routes.
+    js_module: The JavaScript module for multiplexed reads, which is served at ``/durable-streams.js``.
     openapi: The description of all routes, which is served at ``/openapi.json``.
     mount: The application that a host program mounts for an embedded node.
     metering: The status and latency metrics of requests.

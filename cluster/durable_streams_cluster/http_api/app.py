@@ -31,7 +31,7 @@ from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
-from durable_streams_cluster.http_api import caching, event_source, pages, paths, requests, responses
+from durable_streams_cluster.http_api import caching, event_source, js_module, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
 from durable_streams_cluster.http_api.bodies import BodyDecompressor
@@ -218,7 +218,7 @@ class HttpApp:
         mount = root = scope.get("root_path", "").encode()
         method: str = scope["method"]
         if root:
-            prefixes = (paths.PREFIX, paths.OPENAPI + b"/", paths.CONSOLE, *self._apis)
+            prefixes = (paths.PREFIX, paths.OPENAPI + b"/", paths.JS_MODULE + b"/", paths.CONSOLE, *self._apis)
             mount, raw_path = paths.split_mount(raw_path, root, prefixes)
         api = self._find_api(raw_path, method, scope["query_string"])
         if method == "OPTIONS":
@@ -570,6 +570,8 @@ def _serve_static(raw_path: bytes, method: str, scope: Scope, mount: bytes) -> R
     """Return the response for a path outside every API. It reveals nothing, so it needs no credentials."""
     if raw_path in (b"/", b"") and method in ("GET", "HEAD"):
         return _welcome(dict(scope["headers"]).get(b"host", b"127.0.0.1:4437") + mount)
+    if raw_path == paths.JS_MODULE and method in ("GET", "HEAD"):
+        return js_module.respond(dict(scope["headers"]))
     if raw_path in (b"/metrics", b"/livez", b"/readyz"):
         message = f"{raw_path.decode()} is served on the --ops address (on a node, port 4440 by default), not here"
         return responses.problem(404, "not_found", message)

@@ -19,6 +19,7 @@ LIST_PATHS = (PREFIX, PREFIX[:-1])
 CONTROL_PREFIX = b"/v1/stream/__ds/"
 """The prefix of the subscription API. Clients cannot create streams under it (PROTOCOL 6)."""
 OPENAPI = b"/openapi.json"
+JS_MODULE = b"/durable-streams.js"
 CONSOLE = b"/console/"
 _INVALID_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 

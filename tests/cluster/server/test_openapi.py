@@ -40,7 +40,7 @@ NOT_DESCRIBED = {
     # It applies to every route, so docs/reference/http.md describes it once.
     "stream-deployment",
     # The parts of a request that an error can name.
-    *("body", "query"),
+    *("body", "query", "url"),
 }
 TAGS = {
     "streams": "Streams",

@@ -14,11 +14,27 @@ from tests.e2e.console.harness import HOSTILE, Console, Deployment, expect
 from tests.e2e.console.streams import create_stream, list_link, run_snippet
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Locator, Page
+    from playwright.sync_api import Locator, Page, Request, Response
 
 pytestmark = pytest.mark.nightly(part="console")
 
 PAGE_SIZE = 50
+DISABLE_POLLING = """{
+  const schedule = setTimeout;
+  window.setTimeout = (run, delayMs) => schedule(run, delayMs === 3000 ? 1e9 : delayMs);
+}"""
+SET_HIDDEN = """(value) => {
+  Object.defineProperty(document, "hidden", { value, configurable: true });
+  document.dispatchEvent(new Event("visibilitychange"));
+}"""
+
+
+def is_multiplexed(exchange: Request | Response) -> bool:
+    return exchange.url.endswith("/v1/stream/?live=sse")
+
+
+def is_listing(request: Request) -> bool:
+    return "/v1/stream/?" in request.url and request.method == "GET"
 
 
 def listed_paths(page: Page) -> Locator:
@@ -77,6 +93,26 @@ def test_shows_properties_and_hostile_values_as_text(console: Console, deploymen
             expect(rows.nth(index)).to_contain_text(text)
     console.check_accessibility()
     console.screenshot("streams")
+
+
+def test_shows_created_and_deleted_streams_without_polling(
+    console: Console, deployment: Deployment, prefix: str
+) -> None:
+    create_stream(deployment, f"{prefix}a")
+    console.page.add_init_script(DISABLE_POLLING)
+    with console.page.expect_response(is_multiplexed):
+        page = console.open(deployment, list_link(prefix))
+    for name in "bc":
+        create_stream(deployment, prefix + name)
+        expect(listed_paths(page).last).to_have_text(prefix + name)
+    deployment.http.delete(f"/v1/stream/{prefix}a").raise_for_status()
+    expect(listed_paths(page)).to_have_text([f"{prefix}b", f"{prefix}c"])
+
+    with page.expect_event("requestfailed", is_multiplexed):
+        page.evaluate(SET_HIDDEN, True)
+    create_stream(deployment, f"{prefix}d")
+    page.evaluate(SET_HIDDEN, False)
+    expect(listed_paths(page).last).to_have_text(f"{prefix}d")
 
 
 def test_keeps_rows_while_server_is_unreachable(console: Console, open_deployment: Deployment, prefix: str) -> None:
@@ -151,7 +187,7 @@ def test_work_per_page_is_bounded_with_100_000_streams(console: Console, empty_d
         executor.submit(asyncio.run, create_streams(target, paths)).result()
     listings: list[str] = []
     page = console.open(empty_deployment, "#/streams")
-    page.on("request", lambda request: listings.append(request.url) if "/v1/stream/?" in request.url else None)
+    page.on("request", lambda request: listings.append(request.url) if is_listing(request) else None)
     page.evaluate(
         """() => {
             window.longestTaskMs = 0;

@@ -15,6 +15,7 @@ from pathlib import Path
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 CACHE = ROOT / ".cache" / "npm"
+JS_MODULE = ROOT / "client" / "js" / "durable-streams.js"
 MIN_NODE_VERSION = 20
 
 
@@ -83,6 +84,12 @@ def build(directory: Path) -> None:
         subprocess.run([*commands()[1], *arguments], cwd=directory, env=environment(), timeout=300, check=True)
 
 
+def run_tsc(*arguments: str | Path) -> None:
+    """Run the TypeScript compiler, which prints its errors. Raise CalledProcessError if there are any."""
+    compiler = packages() / "node_modules" / "typescript" / "bin" / "tsc"
+    subprocess.run([*commands()[0], compiler, *arguments], env=environment(), timeout=120, check=True)
+
+
 @contextlib.contextmanager
 def workspace(*sources: Path, project: Path = HERE) -> Iterator[Path]:
     """Yield a temporary directory with copies of ``sources``. Node.js finds the packages in its parent."""
@@ -93,8 +100,11 @@ def workspace(*sources: Path, project: Path = HERE) -> Iterator[Path]:
 
 
 def run_script(script: Path, arguments: Sequence[str], timeout_s: float = 60, project: Path = HERE) -> str:
-    """Run a script in Node.js and return its output. On failure, raise AssertionError with the output."""
-    with workspace(script, project=project) as folder:
+    """Run a script in Node.js and return its output. On failure, raise AssertionError with the output.
+
+    The script can import ``JS_MODULE`` from its own directory.
+    """
+    with workspace(script, JS_MODULE, project=project) as folder:
         command = [*commands()[0], str(folder / script.name), *arguments]
         try:
             result = subprocess.run(

@@ -82,6 +82,20 @@ SECTION = Section(
             errors=[streams.NOT_ACCEPTABLE, streams.OVERLOADED],
         ),
         Operation(
+            name="getJavaScriptModule",
+            request="GET /durable-streams.js",
+            summary="Get the JavaScript module for multiplexed reads",
+            parameters=[Header("If-None-Match", "The `ETag` of a cached module.")],
+            responses={
+                200: Success(
+                    "An ES module without dependencies.",
+                    [Header("ETag", "The validator of the module.")],
+                    {"text/javascript": STRING},
+                ),
+                304: Success("The module matches `If-None-Match`."),
+            },
+        ),
+        Operation(
             name="preflight",
             request="OPTIONS /v1/stream/{path}",
             summary="Answer a CORS preflight request",

@@ -10,6 +10,7 @@ import { poll } from "../../lib/poll.js";
 import { href, navigate, updateQuery } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import { addShortcut } from "../../lib/shortcuts.js";
+import { watchListing } from "./changes.js";
 import { openCreateDialog } from "./create.js";
 import { findListedStream } from "./operations.js";
 import { pager } from "./pager.js";
@@ -19,6 +20,7 @@ import { streamTable } from "./table.js";
 
 await loadStyles(new URL("./streams.css", import.meta.url));
 
+/** The server announces new and deleted streams, but not changes to their sizes and states. */
 const REFRESH_INTERVAL_MS = 3000;
 const TYPING_DELAY_MS = 150;
 
@@ -139,7 +141,7 @@ function resultsPanel({ onPage, signal: viewSignal }) {
       paging.update(position, undefined, "");
     }
 
-    poll(refresh, { intervalMs: REFRESH_INTERVAL_MS, signal, onError });
+    poll(refresh, { intervalMs: REFRESH_INTERVAL_MS, signal, changes: watchListing(position.prefix, signal), onError });
   }
 
   return { element: h("div", { class: "stack streams-results" }, notice, content, paging.element), show };

@@ -1,0 +1,1 @@
+../../../client/js/durable-streams.js

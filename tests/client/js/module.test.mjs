@@ -1,0 +1,421 @@
+// Tests of the module against a scripted server, in virtual time.
+import assert from "node:assert/strict";
+import { setMaxListeners } from "node:events";
+import { afterEach, beforeEach, mock, test } from "node:test";
+import { connect } from "./durable-streams.js";
+
+const A = "http://a/v1/stream/";
+const B = "http://b/v1/stream/";
+const JSON_FORMAT = { contentType: "application/json" };
+const network = new EventTarget();
+globalThis.addEventListener = network.addEventListener.bind(network);
+globalThis.removeEventListener = network.removeEventListener.bind(network);
+
+/** The requests that the module has sent, oldest first. */
+let requests;
+let stop;
+
+beforeEach(() => {
+  mock.timers.enable({ apis: ["setTimeout", "setInterval", "Date"] });
+  requests = [];
+  stop = new AbortController();
+  setMaxListeners(1000, stop.signal);
+});
+
+afterEach(async () => {
+  stop.abort();
+  await advance(6000);
+  mock.timers.reset();
+  assert.ok(requests.every((request) => !request.isMultiplexed || request.init.signal.aborted));
+});
+
+/** Advance the virtual time, and let promises settle after each step. */
+async function advance(durationMs = 0) {
+  await new Promise(setImmediate);
+  for (let leftMs = durationMs; leftMs > 0; leftMs -= 50) {
+    mock.timers.tick(Math.min(leftMs, 50));
+    await new Promise(setImmediate);
+  }
+}
+
+/** A request that the test answers. */
+class Exchange {
+  constructor(url, init) {
+    Object.assign(this, { url, init, isMultiplexed: url.endsWith("/?live=sse") });
+    this.authorization = new Headers(init?.headers).get("authorization");
+    this.entries = this.isMultiplexed && JSON.parse(init.body);
+    this.response = new Promise((resolve, reject) => Object.assign(this, { resolve, reject }));
+    init?.signal?.addEventListener("abort", () => this.cut());
+  }
+
+  respond(status) {
+    this.resolve(new Response(null, { status }));
+    return advance();
+  }
+
+  write(text) {
+    if (!this.body) {
+      const body = new ReadableStream({ start: (controller) => (this.body = controller) });
+      this.resolve(new Response(body, { headers: { "content-type": "text/event-stream" } }));
+    }
+    this.body.enqueue(typeof text === "string" ? new TextEncoder().encode(text) : text);
+    return advance();
+  }
+
+  /** Send an event of the entry with this URL. `subject` may also be a prefix, a space and a stream. */
+  send(subject, event, data = {}) {
+    const [url, ...stream] = subject.split(" ");
+    const { id } = [...this.entries.streams, ...this.entries.prefixes].find((entry) => entry.url === url);
+    const text = typeof data === "string" ? data : JSON.stringify(data);
+    return this.write(`event: ${event}\ndata:${text.replaceAll("\n", "\ndata:")}\nid:${[id, ...stream].join(" ")}\n\n`);
+  }
+
+  async sendPage(subject, data, offset, fields = {}) {
+    if (data) await this.send(subject, "data", data);
+    await this.send(subject, "control", { streamNextOffset: offset, upToDate: true, ...fields });
+  }
+
+  async start(subject, format = JSON_FORMAT) {
+    await this.send(subject, "open", format);
+    await this.sendPage(subject, "", "0");
+  }
+
+  cut() {
+    this.reject(new TypeError("network error"));
+    this.body?.error(new TypeError("network error"));
+    return advance();
+  }
+}
+
+function open(options = {}) {
+  const fetch = (url, init) => requests[requests.push(new Exchange(url, init)) - 1].response;
+  const connection = connect({ url: A, fetch, ...options });
+  return {
+    ...connection,
+    read(url, init) {
+      const response = connection.fetch(new URL(A + url), { signal: stop.signal, ...init });
+      response.catch(() => {}); // The reads that are still pending are aborted after the test.
+      return response;
+    },
+    /** Follow a prefix, and return the list to which its events are added. */
+    collect(prefix, followOptions) {
+      const events = [];
+      (async () => {
+        for await (const event of connection.follow(prefix, { signal: stop.signal, ...followOptions })) {
+          events.push(event);
+        }
+      })().catch((error) => events.push(error));
+      return events;
+    },
+  };
+}
+
+/** Wait for the next request and return it. */
+async function nextRequest() {
+  const count = requests.length;
+  for (let waitedMs = 0; requests.length === count; waitedMs += 50) {
+    assert.ok(waitedMs < 60_000, "no request was sent");
+    await advance(50);
+  }
+  return requests.at(-1);
+}
+
+const offsets = (request) => request.entries.streams.map(({ url, offset }) => `${url}@${offset}`);
+const payloads = (text) => [...text.matchAll(/event: data\ndata: (.*)\n/g)].map((match) => match[1]);
+
+test("200 readers that arrive over a second cause few requests", async () => {
+  const { read } = open();
+  for (let number = 0; number < 200; number++) {
+    read(`s${number}?live=sse&offset=0&cursor=1`);
+    await advance(5);
+    await requests.at(-1)?.write(": keep-alive\n\n");
+  }
+  await advance(500);
+  assert.ok(requests.length <= 3);
+  assert.equal(offsets(requests.at(-1)).length, 200);
+  assert.equal(offsets(requests.at(-1))[7], "s7@0");
+});
+
+test("a new read waits for the pending response instead of aborting it", async () => {
+  const { read } = open();
+  read("a?live=sse");
+  const first = await nextRequest();
+  read("b?live=sse");
+  await advance(2000);
+  assert.equal(requests.length, 1);
+  await first.start("a");
+  assert.deepEqual(offsets(await nextRequest()), ["a@0", "b@undefined"]);
+});
+
+test("discards data whose control event was cut off, and resumes within the same response", async () => {
+  const response = open().read("a?live=sse&offset=-1");
+  let request = await nextRequest();
+  await request.start("a");
+  const text = (await response).text();
+  await request.sendPage("a", "[1]", "1");
+  await request.send("a", "data", "[2]");
+  await request.cut();
+  request = await nextRequest();
+  assert.deepEqual(offsets(request), ["a@1"]);
+  await request.sendPage("a", "", "1");
+  await request.sendPage("a", "[2]", "2", { streamClosed: true });
+  assert.deepEqual(payloads(await text), ["[1]", "[2]"]);
+});
+
+test("parses events that arrive byte by byte, and ignores unknown ones", async () => {
+  const response = open().read("a?live=sse");
+  const request = await nextRequest();
+  await request.start("a", { contentType: "text/plain" });
+  const text = (await response).text();
+  const events = "event: future\ndata:?\nid:0\n\nevent: data\ndata:  é\ndata:\ndata:b\nid:0\n\n";
+  for (const byte of new TextEncoder().encode(events)) await request.write(Uint8Array.of(byte));
+  await request.sendPage("a", "", "1", { streamClosed: true });
+  assert.ok((await text).includes("event: data\ndata:  é\ndata: \ndata: b\n\n"));
+});
+
+test("consecutive long-polls share one subscription and get the exact bytes", async () => {
+  const { read } = open();
+  const url = "a?data_encoding=base64";
+  const first = read("a?live=long-poll&offset=0");
+  const request = await nextRequest();
+  await request.start(url, { contentType: "text/plain", encoding: "base64" });
+  await request.sendPage(url, btoa("a\r\n"), "1", { streamCursor: "7" });
+  await request.sendPage(url, btoa("b\r"), "2");
+  assert.equal(await (await first).text(), "a\r\n");
+  assert.equal((await first).headers.get("stream-cursor"), "7");
+  assert.equal(await (await read("a?live=long-poll&offset=1&cursor=7")).text(), "b\r");
+
+  const idle = read("a?live=long-poll&offset=2");
+  await advance(30_000);
+  assert.deepEqual([(await idle).status, (await idle).headers.get("stream-next-offset")], [204, "2"]);
+  const last = read("a?live=long-poll&offset=2");
+  await request.sendPage(url, "", "2", { streamClosed: true });
+  assert.equal((await last).headers.get("stream-closed"), "true");
+  assert.equal(requests.length, 1);
+});
+
+test("an SSE response ends after its lifetime, and a read that is not continued is released", async () => {
+  const response = open().read("a?live=sse");
+  const request = await nextRequest();
+  await request.start("a");
+  await advance(35_000);
+  await (await response).text();
+  assert.ok(request.init.signal.aborted);
+});
+
+test("an error reaches only its reader, as a status", async () => {
+  const { read } = open();
+  const [missing, deleted] = [read("missing?live=sse"), read("deleted?live=sse"), read("other?live=sse")];
+  const request = await nextRequest();
+  await request.send("missing", "error", { status: 404, code: "not_found", message: "m", retrying: false });
+  assert.equal((await missing).status, 404);
+  assert.deepEqual(await (await missing).json(), { error: { code: "not_found", message: "m" } });
+  await request.start("deleted");
+  await request.send("deleted", "error", { status: 410, retrying: false });
+  await (await deleted).text();
+  assert.ok(!request.init.signal.aborted);
+  const again = read("deleted?live=sse&offset=0");
+  await (await nextRequest()).send("deleted", "error", { status: 410, retrying: false });
+  assert.equal((await again).status, 410);
+});
+
+test("an abort fails the response with its reason, and reopens only if the stream stays busy", async () => {
+  const { read } = open();
+  const pause = new AbortController();
+  const [response] = [read("a?live=sse", { signal: pause.signal }), read("b?live=sse")];
+  const request = await nextRequest();
+  await request.start("a");
+  pause.abort("PAUSE_STREAM");
+  await assert.rejects((await response).text(), (reason) => reason === "PAUSE_STREAM");
+  await advance(1000);
+  assert.equal(requests.length, 1);
+  await request.send("a", "data", "x".repeat(2 << 20));
+  assert.deepEqual(offsets(requests[1]), ["b@undefined"]);
+});
+
+test("a consumer that does not read is suspended, and later resumes without a gap", async () => {
+  const { read } = open();
+  const [response] = [read("a?live=sse"), read("b?live=sse")];
+  const request = await nextRequest();
+  await request.start("a");
+  for (const offset of "1234") await request.sendPage("a", offset.repeat(600_000), offset);
+  const text = (await response).text();
+  const resumed = await nextRequest();
+  assert.deepEqual(offsets(resumed), ["b@undefined", "a@3"]);
+  await resumed.sendPage("a", "4", "4", { streamClosed: true });
+  assert.equal(payloads(await text).reduce((firsts, payload) => firsts + payload[0], ""), "1234");
+});
+
+test("readers with different credentials never share a request", async () => {
+  const { read } = open({ token: () => "default" });
+  read("a?live=sse");
+  read("b?live=sse", { headers: { Authorization: "Bearer own" } });
+  read("c?live=sse&access_token=query");
+  await advance(100);
+  const sent = requests.map((request) => `${request.authorization}: ${offsets(request)}`).sort();
+  assert.deepEqual(sent, ["Bearer default: a@undefined", "Bearer own: b@undefined", "Bearer query: c@undefined"]);
+});
+
+test("the token goes only to streams and Yjs documents", async () => {
+  const { fetch } = open({ token: () => "t" });
+  const urls = [`${A}a`, "http://a/v1/yjs/s/docs/d", `${A}/evil/a`, `${A}../admin`, `${B}a?live=sse`];
+  for (const url of urls) {
+    fetch(url);
+    await advance();
+  }
+  assert.deepEqual(requests.map((request) => request.url), urls);
+  assert.deepEqual(requests.map((request) => Boolean(request.authorization)), [true, true, true, false, false]);
+});
+
+test("live=true means long-poll for a Yjs document and SSE for its awareness", async () => {
+  const { read } = open();
+  read("../yjs/s/docs/d?live=true&offset=1");
+  read("../yjs/s/docs/d?awareness=default&live=true&offset=now");
+  const expected = ["../yjs/s/docs/d?data_encoding=base64@1", "../yjs/s/docs/d?awareness=default@now"];
+  assert.deepEqual(offsets(await nextRequest()), expected);
+});
+
+test("concurrent 401 responses renew the token once, and a second 401 is final", async () => {
+  let tokens = 0;
+  const { read, fetch, collect } = open({ token: async () => `t${++tokens}` });
+  const events = collect("p/");
+  const live = read("a?live=sse");
+  await nextRequest();
+  const write = fetch(new Request(`${A}a`, { method: "POST", body: "x" }));
+  await nextRequest();
+  await requests[0].respond(401);
+  await requests[1].respond(401);
+  assert.deepEqual(requests.slice(2).map((request) => request.authorization), ["Bearer t2", "Bearer t2"]);
+  assert.equal(new TextDecoder().decode(requests[3].init.body), "x");
+  await requests[3].respond(204);
+  await requests[2].respond(401);
+  assert.deepEqual([(await write).status, (await live).status, events[0].status], [204, 401, 401]);
+});
+
+test("a failing token callback is retried", async () => {
+  const token = mock.fn(() => "t", () => assert.fail("offline"), { times: 1 });
+  open({ token }).read("a?live=sse");
+  assert.equal((await nextRequest()).authorization, "Bearer t");
+});
+
+test("a read fails over to the next URL, but a write is never resent", async () => {
+  const { read } = open({ url: [A, B] });
+  const response = read("a");
+  await (await nextRequest()).cut();
+  await requests[1].respond(200);
+  assert.equal((await response).status, 200);
+  const write = read("a", { method: "POST", body: "x" });
+  await (await nextRequest()).cut();
+  await assert.rejects(write, TypeError);
+  assert.deepEqual(requests.map((request) => request.url), [`${A}a`, `${B}a`, `${B}a`]);
+});
+
+const FAILURES = {
+  "a cut connection": (request) => request.cut(),
+  "status 503": (request) => request.respond(503),
+  "no response": () => {},
+  silence: (request) => request.write(": keep-alive\n\n"),
+  "a stream that stays unavailable": async (request) => {
+    await request.send("a", "error", { status: 503, retrying: true });
+    await advance(4000);
+    await request.send("a", "error", { status: 503, retrying: true });
+    await advance(2000);
+    assert.ok(request.init.signal.aborted);
+  },
+};
+for (const [name, fail] of Object.entries(FAILURES)) {
+  test(`moves to the next URL after ${name}`, async () => {
+    const onRetry = mock.fn();
+    open({ url: [A, B], onRetry }).read("a?live=sse");
+    await fail(await nextRequest());
+    assert.equal((requests[1] ?? (await nextRequest())).url, `${B}?live=sse`);
+    assert.ok(onRetry.mock.callCount() > 0);
+  });
+}
+
+test("stays on a URL whose streams recover", async () => {
+  open({ url: [A, B] }).read("a?live=sse");
+  const request = await nextRequest();
+  await request.send("a", "error", { status: 503, retrying: true });
+  await request.start("a");
+  await advance(10_000);
+  assert.equal(requests.length, 1);
+});
+
+test("reconnects after the device has slept, and when the network returns", async () => {
+  open().collect("p/");
+  await (await nextRequest()).send("p/", "listed");
+  const now = Date.now;
+  const jump = mock.method(Date, "now", () => now() + 3_600_000);
+  await advance(1500);
+  jump.mock.restore();
+  assert.equal(requests.length, 2);
+  network.dispatchEvent(new Event("online"));
+  await advance();
+  assert.equal(requests.length, 3);
+});
+
+test("falls back to plain requests for a while if the server lacks the extension", async () => {
+  const { read, collect } = open();
+  const events = collect("p/");
+  const response = read("a?live=sse&offset=0");
+  await (await nextRequest()).respond(404);
+  await requests[1].respond(200);
+  assert.deepEqual([requests[1].url, (await response).status, events[0].status], [`${A}a?live=sse&offset=0`, 200, 404]);
+  read("b?live=sse");
+  assert.equal((await nextRequest()).url, `${A}b?live=sse`);
+  await advance(60_000);
+  read("c?live=sse");
+  assert.ok((await nextRequest()).isMultiplexed);
+});
+
+test("an invalid prefix does not end the reads that are running", async () => {
+  const { read, collect } = open();
+  read("a?live=sse");
+  await (await nextRequest()).start("a");
+  const events = collect("invalid");
+  await (await nextRequest()).respond(400);
+  assert.equal(events[0].status, 400);
+  assert.deepEqual((await nextRequest()).entries, { streams: [{ id: "0", url: "a", offset: "0" }], prefixes: [] });
+});
+
+test("falls back if the browser blocks every multiplexed request", async () => {
+  open().read("a?live=sse");
+  for (let attempt = 0; attempt < 3; attempt++) await (await nextRequest()).cut();
+  assert.equal(requests.at(-1).url, `${A}a?live=sse`);
+});
+
+test("a prefix resumes with the state of each stream", async () => {
+  const events = open().collect("p é/", { offset: "now" });
+  const prefix = "p%20%C3%A9/";
+  let request = await nextRequest();
+  for (const name of ["open", "closed", "deleted", "denied", "unread"]) {
+    await request.send(`${prefix} ${prefix}${name}`, "created", { ...JSON_FORMAT, streamId: name, offset: "0" });
+    if (name !== "unread") await request.send(`${prefix} ${prefix}${name}`, "open", JSON_FORMAT);
+  }
+  await request.sendPage(`${prefix} ${prefix}open`, "[1,2]", "2");
+  await request.sendPage(`${prefix} ${prefix}closed`, "", "0", { streamClosed: true });
+  await request.send(`${prefix} ${prefix}deleted`, "deleted");
+  await request.send(`${prefix} ${prefix}denied`, "error", { status: 403, retrying: false });
+  await request.cut();
+
+  request = await nextRequest();
+  const [{ offset, streams }] = request.entries.prefixes;
+  assert.equal(offset, "now");
+  const states = streams.map((stream) => `${stream.streamId}@${stream.offset}`);
+  assert.deepEqual(states, ["open@2", "closed@undefined", "denied@undefined", "unread@0"]);
+  await request.send(prefix, "listed");
+  await request.cut();
+  assert.equal((await nextRequest()).entries.prefixes[0].offset, undefined);
+  assert.deepEqual(events[5], { type: "data", path: "p é/open", data: [1, 2], offset: "2" });
+  assert.deepEqual(events.slice(6).map((event) => event.type), ["closed", "deleted", "error", "listed"]);
+});
+
+test("a prefix that reports only changes remembers no streams", async () => {
+  const events = open().collect("p/", { include: "changes" });
+  const request = await nextRequest();
+  await request.send("p/ p/a", "created", { ...JSON_FORMAT, streamId: "1" });
+  await request.cut();
+  assert.deepEqual((await nextRequest()).entries.prefixes, [{ id: "0", url: "p/", include: "changes" }]);
+  assert.equal(events[0].path, "p/a");
+});

@@ -1,0 +1,88 @@
+// Usage: node official_client.mjs BASE_URL multiplexed|plain
+// Reads through the module with the official client, and checks which kind of live requests reach the server.
+import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import { DurableStream } from "@durable-streams/client";
+import { connect } from "./durable-streams.js";
+
+const [base, expectedKind] = process.argv.slice(2);
+const root = `${base}/v1/stream/`;
+const liveMethods = new Set();
+const connection = connect({
+  url: root,
+  fetch(url, init) {
+    if (url.includes("live=")) liveMethods.add(init.method);
+    return fetch(url, init);
+  },
+});
+
+async function until(predicate) {
+  while (!predicate()) await sleep(5);
+}
+
+async function create(path, contentType) {
+  return DurableStream.create({ url: root + path, contentType, fetch: connection.fetch });
+}
+
+/** Append each chunk after the previous one has arrived, close the stream, and compare the bytes. */
+async function checkBytes(live, contentType, chunks) {
+  const stream = await create(`${live}/${contentType}`, contentType);
+  const response = await stream.stream({ live });
+  let received = Buffer.of();
+  response.subscribeBytes((chunk) => void (received = Buffer.concat([received, chunk.data])));
+  let sent = Buffer.of();
+  for (const chunk of chunks) {
+    await stream.append(chunk);
+    sent = Buffer.concat([sent, Buffer.from(chunk)]);
+    await until(() => received.length >= sent.length);
+  }
+  await stream.close();
+  await response.closed;
+  assert.deepEqual(received, sent);
+}
+
+/** A hidden tab pauses its reads. They must resume without a gap, and report the deletion of their stream. */
+async function checkPauseAndDeletion(live) {
+  const document = (globalThis.document = Object.assign(new EventTarget(), { hidden: false }));
+  const setHidden = (hidden) => Object.assign(document, { hidden }).dispatchEvent(new Event("visibilitychange"));
+  const stream = await create(`${live}/json`, "application/json");
+  const response = await stream.stream({ live });
+  const failure = response.closed.catch((error) => error);
+  const messages = [];
+  response.subscribeJson((batch) => void messages.push(...batch.items));
+  for (const number of [1, 2, 3, 4]) {
+    if (number === 3) setHidden(true);
+    await stream.append(JSON.stringify(number));
+    if (number === 3) setHidden(false);
+    await until(() => messages.length >= number);
+  }
+  assert.deepEqual(messages, [1, 2, 3, 4]);
+  await stream.delete();
+  assert.equal((await failure).status, 404);
+}
+
+async function checkPrefix() {
+  const stream = await create("runs/é 1", "application/octet-stream");
+  const events = connection.follow("runs/");
+  const next = async () => (await events.next()).value;
+  assert.deepEqual([(await next()).path, (await next()).type], ["runs/é 1", "listed"]);
+  await stream.append(Uint8Array.of(0, 255));
+  assert.deepEqual((await next()).data, Uint8Array.of(0, 255));
+  await stream.delete();
+  assert.deepEqual(await next(), { type: "deleted", path: "runs/é 1" });
+  await events.return();
+}
+
+const binary = [Uint8Array.of(0, 255), Uint8Array.of(13, 10), new Uint8Array(300_000).fill(200)];
+await Promise.all([
+  checkBytes("sse", "text/plain", ["a", "é\n\nb", "c"]),
+  checkBytes("long-poll", "text/plain", ["a", "é\r\n", "\r"]),
+  checkBytes("sse", "application/octet-stream", binary),
+  checkBytes("long-poll", "application/octet-stream", binary),
+]);
+if (expectedKind === "multiplexed") {
+  await checkPauseAndDeletion("sse");
+  await checkPauseAndDeletion("long-poll");
+  await checkPrefix();
+}
+assert.deepEqual([...liveMethods], expectedKind === "multiplexed" ? ["POST"] : ["POST", "GET"]);

@@ -1,0 +1,54 @@
+"""The JavaScript module in ``client/js``: its logic, its types, and its use with the official clients."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support import npm
+from tests.support.server_process import ReferenceServer, running, running_server
+
+pytestmark = pytest.mark.integration
+
+HERE = Path(__file__).parent
+PACKAGE = npm.JS_MODULE.parent
+CONSUMER = """
+import { connect } from "durable-streams-cluster";
+
+for await (const event of connect({ url: "/v1/stream/" }).follow("runs/")) {
+  if (event.type === "data") event.offset satisfies string;
+}
+// @ts-expect-error The URL is required.
+connect({});
+"""
+
+
+def test_behavior_against_scripted_server() -> None:
+    npm.run_script(HERE / "module.test.mjs", [])
+
+
+def test_types_are_correct_and_declarations_are_current(tmp_path: Path) -> None:
+    npm.run_tsc("--project", PACKAGE, "--outDir", tmp_path)
+    name = "durable-streams.d.ts"
+    assert (tmp_path / name).read_text() == (PACKAGE / name).read_text(), "run: make js-declarations"
+
+
+def test_installs_from_checkout_with_types(tmp_path: Path) -> None:
+    (tmp_path / "package.json").write_text("{}")
+    (tmp_path / "main.mts").write_text(CONSUMER)
+    node, npm_command = npm.commands()
+    install = [*npm_command, "install", "--offline", "--install-links", "--no-audit", str(PACKAGE)]
+    load = [*node, "--input-type=module", "--eval", "import { connect } from 'durable-streams-cluster'"]
+    for command in (install, load):
+        subprocess.run(command, cwd=tmp_path, env=npm.environment(), timeout=60, check=True)
+    npm.run_tsc("--strict", "--noEmit", "--module", "nodenext", tmp_path / "main.mts")
+
+
+def test_official_client_shares_one_request() -> None:
+    with running_server() as server:
+        npm.run_script(HERE / "official_client.mjs", [server.url, "multiplexed"])
+
+
+def test_official_client_falls_back_on_reference_server(tmp_path: Path) -> None:
+    with running(ReferenceServer(tmp_path, durable=False)) as server:
+        npm.run_script(HERE / "official_client.mjs", [server.url, "plain"])
