@@ -4,19 +4,17 @@ The frameworks are imported in the tests, because every tier collects this modul
 """
 
 import asyncio
-import contextlib
-import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import uvicorn
 
 from durable_streams_client import Client
+from tests.support.asgi_server import serving
 from tests.support.cluster_process import LocalCluster, kill, running_cluster
-from tests.support.server_process import LOOPBACK, ROOT
+from tests.support.server_process import ROOT
 
 pytestmark = pytest.mark.nightly(part="e2e")
 
@@ -27,18 +25,6 @@ NOTIFICATIONS = 600
 def cluster() -> Iterator[LocalCluster]:
     with running_cluster() as cluster:
         yield cluster
-
-
-@contextlib.asynccontextmanager
-async def serving(app: Any) -> AsyncIterator[tuple[uvicorn.Server, str]]:
-    listener = socket.create_server((LOOPBACK, 0))
-    server = uvicorn.Server(uvicorn.Config(app, log_config=None, ws="none"))
-    task = asyncio.create_task(server.serve([listener]))
-    try:
-        yield server, f"http://{LOOPBACK}:{listener.getsockname()[1]}"
-    finally:
-        server.should_exit = True
-        await task
 
 
 def find_leader(cluster: LocalCluster, transport: str) -> tuple[int, str]:

@@ -1,15 +1,14 @@
-// Usage: node official_client.mjs BASE_URL multiplexed|plain
+// Usage: node official_client.mjs BASE_URL multiplexed|plain [READ_ROOT]
 // Reads through the module with the official client, and checks which kind of live requests reach the server.
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { DurableStream } from "@durable-streams/client";
 import { connect } from "./durable-streams.js";
 
-const [base, expectedKind] = process.argv.slice(2);
-const root = `${base}/v1/stream/`;
+const [base, expectedKind, readRoot = `${base}/v1/stream/`] = process.argv.slice(2);
 const liveMethods = new Set();
 const connection = connect({
-  url: root,
+  url: readRoot,
   fetch(url, init) {
     if (url.includes("live=")) liveMethods.add(init.method);
     return fetch(url, init);
@@ -21,13 +20,17 @@ async function until(predicate) {
 }
 
 async function create(path, contentType) {
-  return DurableStream.create({ url: root + path, contentType, fetch: connection.fetch });
+  return DurableStream.create({ url: `${base}/v1/stream/${path}`, contentType, fetch: connection.fetch });
+}
+
+function read(path, live) {
+  return new DurableStream({ url: readRoot + path, fetch: connection.fetch }).stream({ live });
 }
 
 /** Append each chunk after the previous one has arrived, close the stream, and compare the bytes. */
 async function checkBytes(live, contentType, chunks) {
   const stream = await create(`${live}/${contentType}`, contentType);
-  const response = await stream.stream({ live });
+  const response = await read(`${live}/${contentType}`, live);
   let received = Buffer.of();
   response.subscribeBytes((chunk) => void (received = Buffer.concat([received, chunk.data])));
   let sent = Buffer.of();
@@ -46,7 +49,7 @@ async function checkPauseAndDeletion(live) {
   const document = (globalThis.document = Object.assign(new EventTarget(), { hidden: false }));
   const setHidden = (hidden) => Object.assign(document, { hidden }).dispatchEvent(new Event("visibilitychange"));
   const stream = await create(`${live}/json`, "application/json");
-  const response = await stream.stream({ live });
+  const response = await read(`${live}/json`, live);
   const failure = response.closed.catch((error) => error);
   const messages = [];
   response.subscribeJson((batch) => void messages.push(...batch.items));

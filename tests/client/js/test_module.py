@@ -1,11 +1,17 @@
 """The JavaScript module in ``client/js``: its logic, its types, and its use with the official clients."""
 
+import asyncio
+import contextlib
 import subprocess
 from pathlib import Path
 
 import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
 
+from durable_streams_client.ai import ReadProxy
 from tests.support import npm
+from tests.support.asgi_server import serving
 from tests.support.server_process import ReferenceServer, running, running_server
 
 pytestmark = pytest.mark.integration
@@ -47,6 +53,14 @@ def test_installs_from_checkout_with_types(tmp_path: Path) -> None:
 def test_official_client_shares_one_request() -> None:
     with running_server() as server:
         npm.run_script(HERE / "official_client.mjs", [server.url, "multiplexed"])
+
+
+async def test_official_client_shares_one_request_through_read_proxy() -> None:
+    with running_server() as server:
+        proxy = ReadProxy(server.url, lambda _request, _path: True)
+        async with contextlib.aclosing(proxy), serving(Starlette(routes=[Mount("/streams", proxy)])) as (_, url):
+            arguments = [server.url, "multiplexed", f"{url}/streams/"]
+            await asyncio.to_thread(npm.run_script, HERE / "official_client.mjs", arguments)
 
 
 def test_official_client_falls_back_on_reference_server(tmp_path: Path) -> None:
