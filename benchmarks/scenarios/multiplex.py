@@ -75,6 +75,17 @@ async def measure(server: Server, options: argparse.Namespace, clients: int | No
         return (cpu_s(server.process.pid) - cpu_before_s) / (options.chats * appends)
 
 
+async def compare(server: Server, options: argparse.Namespace) -> None:
+    print("| Appends | Separate SSE readers | Multiplexed reads | Ratio |\n|---|--:|--:|--:|")
+    for title, is_spread in (("At the same instant", False), ("Evenly spread", True)):
+        costs_s = defaultdict(list)
+        for clients in [None, options.clients] * options.rounds:
+            costs_s[clients].append(await measure(server, options, clients, is_spread=is_spread))
+        separate_s, multiplexed_s = map(statistics.median, costs_s.values())
+        ratio = multiplexed_s / separate_s
+        print(f"| {title} | {separate_s * 1e6:.0f} µs | {multiplexed_s * 1e6:.0f} µs | {ratio:.2f} |", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--chats", type=int, default=500, help="the number of streams (default: 500)")
@@ -88,14 +99,7 @@ def main() -> None:
         tempfile.TemporaryDirectory(prefix="durable-streams-") as directory,
         running(Server(Path(directory))) as server,
     ):
-        print("| Appends | Separate SSE readers | Multiplexed reads | Ratio |\n|---|--:|--:|--:|")
-        for title, is_spread in (("At the same instant", False), ("Evenly spread", True)):
-            costs_s = defaultdict(list)
-            for clients in [None, options.clients] * options.rounds:
-                costs_s[clients].append(uvloop.run(measure(server, options, clients, is_spread=is_spread)))
-            separate_s, multiplexed_s = map(statistics.median, costs_s.values())
-            ratio = multiplexed_s / separate_s
-            print(f"| {title} | {separate_s * 1e6:.0f} µs | {multiplexed_s * 1e6:.0f} µs | {ratio:.2f} |", flush=True)
+        uvloop.run(compare(server, options))
 
 
 if __name__ == "__main__":

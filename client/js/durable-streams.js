@@ -533,7 +533,10 @@ class StreamRead extends Read {
  * @extends {Read<PrefixEvent>}
  */
 class PrefixRead extends Read {
-  /** @type {Map<string, {streamId: string, offset?: string, format?: StreamRead["format"]}>} By URL. */
+  /**
+   * By URL.
+   * @type {Map<string, {streamId: string, offset?: string, format?: StreamRead["format"], decoder?: TextDecoder}>}
+   */
   #streams = new Map();
   #entry;
 
@@ -545,7 +548,9 @@ class PrefixRead extends Read {
    */
   constructor(getMultiplexer, prefix, include, offset) {
     super(getMultiplexer);
-    this.#entry = { url: prefix.split("/").map(encodeURIComponent).join("/"), include, offset };
+    // Without base64, SSE would change the line breaks of text, and break a character that two appends share.
+    const url = `${prefix.split("/").map(encodeURIComponent).join("/")}?data_encoding=base64`;
+    this.#entry = { url, include, offset };
   }
 
   /** Return the entry that resumes after the last queued event. */
@@ -581,7 +586,11 @@ class PrefixRead extends Read {
       const isJson = /^application\/json\s*(;|$)/i.test(stream.format.contentType);
       stream.offset = fields.streamClosed ? undefined : offset;
       if (payload) {
-        const data = isJson ? JSON.parse(payload) : decodePayload(payload, stream.format);
+        let data = isJson ? JSON.parse(payload) : decodePayload(payload, stream.format);
+        if (/^text\//i.test(stream.format.contentType) && data instanceof Uint8Array) {
+          stream.decoder ??= new TextDecoder("utf-8", { ignoreBOM: true });
+          data = stream.decoder.decode(data, { stream: !fields.streamClosed });
+        }
         this.push({ type: "data", path, data, offset }, payload.length);
       }
       if (fields.streamClosed) this.push({ type: "closed", path });

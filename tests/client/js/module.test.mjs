@@ -65,7 +65,9 @@ class Exchange {
   /** Send an event of the entry with this URL. `subject` may also be a prefix, a space and a stream. */
   send(subject, event, data = {}) {
     const [url, ...stream] = subject.split(" ");
-    const { id } = [...this.entries.streams, ...this.entries.prefixes].find((entry) => entry.url === url);
+    const isSubject = (entry) => entry.url === url;
+    const isPrefix = (entry) => entry.url === `${url}?data_encoding=base64`;
+    const { id } = this.entries.streams.find(isSubject) ?? this.entries.prefixes.find(isPrefix);
     const text = typeof data === "string" ? data : JSON.stringify(data);
     return this.write(`event: ${event}\ndata:${text.replaceAll("\n", "\ndata:")}\nid:${[id, ...stream].join(" ")}\n\n`);
   }
@@ -416,6 +418,7 @@ test("a prefix that reports only changes remembers no streams", async () => {
   const request = await nextRequest();
   await request.send("p/ p/a", "created", { ...JSON_FORMAT, streamId: "1" });
   await request.cut();
-  assert.deepEqual((await nextRequest()).entries.prefixes, [{ id: "0", url: "p/", include: "changes" }]);
+  const entry = { id: "0", url: "p/?data_encoding=base64", include: "changes" };
+  assert.deepEqual((await nextRequest()).entries.prefixes, [entry]);
   assert.equal(events[0].path, "p/a");
 });

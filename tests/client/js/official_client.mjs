@@ -73,6 +73,12 @@ async function checkPrefix() {
   assert.deepEqual((await next()).data, Uint8Array.of(0, 255));
   await stream.delete();
   assert.deepEqual(await next(), { type: "deleted", path: "runs/é 1" });
+  const text = await create("runs/text", "text/plain");
+  assert.equal((await next()).type, "created");
+  await text.append(Uint8Array.of(13, 0xc3)); // A carriage return, and the first byte of "é".
+  assert.equal((await next()).data, "\r");
+  await text.append(Uint8Array.of(0xa9));
+  assert.equal((await next()).data, "é");
   await events.return();
 }
 
