@@ -147,12 +147,20 @@ def resolve_token(token: Token) -> str:
         raise UnavailableError(f"the token provider failed: {reason}; nothing was sent") from error
 
 
+class SerializedJson(bytes):
+    """Bytes that the SDK has serialized itself, so that they are known to be exactly one JSON value."""
+
+    __slots__ = ()
+
+
 def encode_record(record: Any, content_type: str) -> bytes:
     """Encode one record of a producer batch.
 
     Raises:
         TypeError, ValueError: The record is empty or cannot be stored in a stream of this content type.
     """
+    if type(record) is SerializedJson:
+        return record
     is_json_stream = is_json(content_type)
     if is_json_stream and not isinstance(record, bytes | bytearray | memoryview):
         return encode_json(record)

@@ -3,6 +3,7 @@
 from copy import deepcopy
 from dataclasses import dataclass
 
+from durable_streams_client._internal.encoding import SerializedJson, dump_json
 from durable_streams_client.ai.chunks import Chunk, encode_chunk
 from durable_streams_client.streams.producer import Acknowledgement, Producer
 
@@ -20,8 +21,8 @@ TEXT_FIELDS = {
     "TOOL_CALL_CHUNK": "delta",
 }
 """The field that holds the text, for each type of chunk whose text readers concatenate."""
-MAX_MERGED_LENGTH = 1024
-"""The length in characters at which a delta stops growing, because each merge serializes all of its text again."""
+MAX_MERGED_BYTES = 4096
+"""The size at which a delta stops growing, because each merge copies it."""
 
 
 @dataclass(slots=True)
@@ -30,7 +31,8 @@ class _Delta:
 
     fields: Chunk
     """The fields that another delta must have to be merged with this one."""
-    text: str
+    record: bytes
+    """The serialized chunk, whose last field is the text."""
     ack: Acknowledgement
 
 
@@ -66,16 +68,20 @@ class ChunkWriter:
 
     async def _write_delta(self, chunk: Chunk, text_field: str, text: str) -> None:
         fields, previous = {**chunk, text_field: None, "timestamp": None}, self._previous
-        if previous is not None and previous.fields == fields and len(previous.text) < MAX_MERGED_LENGTH:
-            merged_text = previous.text + text
-            if self._producer.replace_last(previous.ack, encode_chunk({**chunk, text_field: merged_text})):
-                previous.text = merged_text
+        if previous is not None and previous.fields == fields and len(previous.record) < MAX_MERGED_BYTES:
+            # Serializing the whole chunk again for each token would take an eighth of a backend's CPU time.
+            merged = SerializedJson(previous.record[: -len(b'"}')] + dump_json(text)[len(b'"') :] + b"}")
+            if self._producer.replace_last(previous.ack, merged):
+                previous.record = merged
                 return
         part = chunk["type"], str(chunk.get("toolCallId") or chunk.get("messageId") or chunk.get("id"))
         # The source may change nested values, such as its metadata, before it yields the next delta.
-        fields = {name: value if isinstance(value, str | None) else deepcopy(value) for name, value in fields.items()}
-        ack = await self._producer.append(encode_chunk(chunk))
-        self._previous = _Delta(fields, text, ack) if text or part in self._started_parts else None
+        fields = {name: deepcopy(value) if isinstance(value, dict | list) else value for name, value in fields.items()}
+        text_last = dict(chunk)
+        text_last[text_field] = text_last.pop(text_field)
+        record = encode_chunk(text_last)
+        ack = await self._producer.append(record)
+        self._previous = _Delta(fields, record, ack) if text or part in self._started_parts else None
         if part not in self._started_parts:
             self._producer.end_linger()
             if text:

@@ -6,7 +6,7 @@ from codecs import BOM_UTF8
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from durable_streams_client._internal.encoding import dump_json
+from durable_streams_client._internal.encoding import SerializedJson, dump_json
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ async def iter_chunks(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
 
 def encode_chunk(chunk: Chunk) -> bytes:
     """Serialize a chunk. Unlike the producer's encoder, this accepts a delta that ends with half a surrogate pair."""
-    return dump_json(chunk, (",", ":"), strict=True)
+    return SerializedJson(dump_json(chunk, (",", ":"), strict=True))
 
 
 def repair_surrogates(value: T) -> T:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from durable_streams_client import ProducerConfig
-from durable_streams_client.ai.chunk_writer import MAX_MERGED_LENGTH, TEXT_FIELDS, ChunkWriter
+from durable_streams_client.ai.chunk_writer import MAX_MERGED_BYTES, TEXT_FIELDS, ChunkWriter
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk
 from tests.client.fake_transport import FakeTransport, make_client, settle
 
@@ -92,13 +92,19 @@ async def test_merges_only_deltas_with_equal_fields() -> None:
     await response.write(delta("a"), delta("a", id="other"))
     different = [delta("b"), delta("c", id="other"), delta("d"), delta("e", providerMetadata={"signature": "s"})]
     await response.write(*different, delta("f", timestamp=1), delta("g", timestamp=2))
-    assert await response.tick() == [*different, delta("fg", timestamp=2)]
+    assert await response.tick() == [*different, delta("fg", timestamp=1)]
 
 
 async def test_merged_delta_stops_growing() -> None:
     response = Response()
-    await response.write(delta("a"), delta("b" * (MAX_MERGED_LENGTH - 1)), delta("c"), delta("d"), delta("e"))
-    assert await response.tick() == [delta("b" * (MAX_MERGED_LENGTH - 1) + "c"), delta("de")]
+    await response.write(delta("a"), delta("b"), delta("c" * MAX_MERGED_BYTES), delta("d"), delta("e"))
+    assert await response.tick() == [delta("b" + "c" * MAX_MERGED_BYTES), delta("de")]
+
+
+async def test_merges_text_that_needs_escapes_wherever_its_field_is() -> None:
+    response, texts = Response(), ["\\", '"}', "\n", "é", "\\"]
+    await response.write(delta("a"), *({"delta": text, "type": "text-delta", "id": "a"} for text in texts))
+    assert await response.tick() == [delta("".join(texts))]
 
 
 async def test_merges_halves_of_surrogate_pair() -> None:
