@@ -47,7 +47,8 @@ async def measure(server: Server, options: argparse.Namespace, clients: int | No
     """Return the server's CPU time per delivered append, in seconds."""
     assert server.process is not None
     prefix, loop = uuid.uuid4().hex[:8], asyncio.get_running_loop()
-    paths, appends = [f"{prefix}/{chat}" for chat in range(options.chats)], round(options.seconds / APPEND_INTERVAL_S)
+    paths = [f"{prefix}/{chat}" for chat in range(options.chats)]
+    appends: int = round(options.seconds / APPEND_INTERVAL_S)
     async with Client(f"{LOOPBACK}:{server.ports['grpc']}") as client, contextlib.AsyncExitStack() as stack:
         streams = [client.stream(path, content_type="text/plain") for path in paths]
         await asyncio.gather(*(stream.create(body=TOKEN) for stream in streams))
@@ -72,7 +73,7 @@ async def measure(server: Server, options: argparse.Namespace, clients: int | No
                 *(write(chat, start_s) for chat in range(options.chats)),
                 *(receive_tokens(reader, chats_per_reader * appends) for reader in readers),
             )
-        return (cpu_s(server.process.pid) - cpu_before_s) / (options.chats * appends)
+        return (cpu_s(server.process.pid) - cpu_before_s) / (len(paths) * appends)
 
 
 async def compare(server: Server, options: argparse.Namespace) -> None:

@@ -281,6 +281,8 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
         raise BadRequest("live", "must be long-poll, sse or false")
     if params.get("paged", "true") not in ("true", "false"):
         raise BadRequest("paged", "must be true or false")
+    if "data_encoding" in params and params["data_encoding"] != "base64":
+        raise BadRequest("data_encoding", "must be base64")
     if live is not ReadMode.CATCH_UP and "offset" not in params and "tail" not in params and "since" not in params:
         raise BadRequest("offset", "is required in live modes, unless tail or since is given")
     view = params.get("view")
@@ -306,8 +308,6 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
 
 def _apply_sse_options(request: ReadRequest, params: Mapping[str, str], headers: Headers) -> ReadRequest:
     if "data_encoding" in params:
-        if params["data_encoding"] != "base64":
-            raise BadRequest("data_encoding", "must be base64")
         request = msgspec.structs.replace(request, wants_base64=True)
     if b"last-event-id" not in headers and "lastEventId" in params:  # Polyfills of EventSource send a parameter.
         return _resume_event_source(request, params["lastEventId"], "lastEventId")
