@@ -189,8 +189,9 @@ class Client(_blocking.Client):
 
         Args:
             prefix: Follow the paths that start with this string.
-            offset: Where to start in the existing streams: ``START`` or ``NOW``. A stream that is created after
-                ``PrefixListed`` always starts at its first message.
+            offset: Where to start in the existing streams: ``START`` or ``NOW``. A stream that is created later
+                starts at its first message. So does an existing one that had not been reported when the connection
+                was lost.
 
         Yields:
             The creations, data, closes, deletions and read errors of the streams, and one ``PrefixListed``.

@@ -400,7 +400,7 @@ class Multiplexer {
           if (discarded > MAX_BUFFERED) return void this.#open();
         } else if (event === "data") {
           payload = data;
-        } else if (["open", "control", "created", "deleted", "listed", "error"].includes(event)) {
+        } else if (["open", "control", "started", "created", "deleted", "listed", "error"].includes(event)) {
           const fields = JSON.parse(data);
           const isUnavailable = event === "error" && fields.retrying && fields.status === 503;
           if (!isUnavailable) health.unavailableSince.delete(label);
@@ -563,6 +563,7 @@ class PrefixRead extends Read {
   handle(event, fields, payload, url) {
     if (url === undefined) {
       if (event === "error") this.end(new ReadError(fields));
+      if (event === "started") this.#entry.offset = fields.offset; // It fixes the time that "now" refers to.
       if (event !== "listed") return;
       this.#entry.offset = undefined; // From now on, an unknown stream is a new one, and is read from its start.
       return this.push({ type: "listed" });

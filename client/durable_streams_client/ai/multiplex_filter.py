@@ -60,7 +60,8 @@ class MultiplexFilter:
                 # A prefix may end anywhere in a path.
                 if is_valid_path(path if kind == "streams" else f"{path}x") and await self._allow(path):
                     # Encode the URL again, so that the server reads exactly the path that was checked.
-                    query = urlencode([pair for pair in parse_qsl(query) if pair[0] in FORWARDED_PARAMS])
+                    names = FORWARDED_PARAMS if kind == "streams" else ("data_encoding",)
+                    query = urlencode([pair for pair in parse_qsl(query) if pair[0] in names])
                     allowed.setdefault(kind, []).append(entry | {"url": f"{quote(path)}?{query}".removesuffix("?")})
                 else:
                     self.denials.append(b"event: error\ndata:%b\nid:%b\n\n" % (_DENIAL, entry["id"].encode()))
@@ -72,9 +73,9 @@ class MultiplexFilter:
         _, is_under_prefix, url = event.id.partition(" ")
         if not is_under_prefix:
             return True
-        if url not in self._decisions:
+        # The next stream at a path may have another owner, and its ``created`` event need not follow a ``deleted``.
+        if event.type == "created" or url not in self._decisions:
             self._decisions[url] = await self._allow(unquote(url))
-        # The next stream at this path may have another owner.
         return self._decisions.pop(url) if event.type == "deleted" else self._decisions[url]
 
 

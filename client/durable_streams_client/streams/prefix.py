@@ -88,6 +88,8 @@ class PrefixFollower:
             if self._is_listed:
                 return
         await self._queue.put(event)
+        # A later watch cannot tell which unknown streams are new, so it must not skip the data of any.
+        self._offset = START
         match event:
             case StreamCreated():
                 self._known[event.path] = KnownStream(event.stream_id, event.offset)
@@ -100,7 +102,7 @@ class PrefixFollower:
             case StreamDeleted(path):
                 del self._known[path]
             case PrefixListed():
-                self._is_listed, self._offset = True, START
+                self._is_listed = True
 
     async def _read(self, created: StreamCreated) -> None:
         """Queue the pages of one stream. If the stream is deleted or replaced, stop and let the watch report that."""

@@ -246,15 +246,18 @@ class HttpApp:
             if (api := self._find_api(request.path, request.method, request.query)) is not None:
                 name, target = api.resolve(request)
                 if api.routes[name].is_multiplexable:
-                    return await self._dispatch(api, name, target, request)
+                    return await self._dispatch(api, name, target, request, charge=0)
         except (BadRequest, ClusterError, RequestRejected) as error:
             return _to_response(error)
         return _to_response(BadRequest("url", "must be that of a stream or a Yjs document, relative to /v1/stream/"))
 
-    async def _dispatch(self, api: HttpApi[T], name: str, target: T, request: Request) -> Response | None:
+    async def _dispatch(
+        self, api: HttpApi[T], name: str, target: T, request: Request, *, charge: int = 1
+    ) -> Response | None:
         """Authenticate, charge and authorize a request, and then call its handler.
 
-        These checks precede every lookup, because even a stream's existence is access-controlled.
+        These checks precede every lookup, because even a stream's existence is access-controlled. ``charge`` is the
+        number of requests for the rate limit.
         """
         route = api.routes[name]
         if route.authenticate is None:
@@ -263,7 +266,8 @@ class HttpApp:
             principal = await route.authenticate(request, target)
         mark_authenticated(request.scope, principal)
         is_heartbeat = name == "stream.renew_lease" and requests.is_heartbeat(request.headers)
-        self.auth.charge(principal, requests=1, is_heartbeat=is_heartbeat)
+        if charge:
+            self.auth.charge(principal, requests=charge, is_heartbeat=is_heartbeat)
         authorize = partial(route.authorize, request, target)
         authorize(principal)
         if route.conditions is not None:
@@ -283,7 +287,7 @@ class HttpApp:
     async def _serve_openapi(self, scope: Scope, mount: bytes) -> Response:
         """Return the description of the API. It reveals no data, so it needs no credentials."""
         if scope["method"] not in ("GET", "HEAD"):
-            return responses.problem(405, "method_not_allowed", "use GET or HEAD", ((b"allow", b"GET, HEAD, OPTIONS"),))
+            return _read_only()
         if self.budget.is_under_pressure:  # Leave the rest of the budget to the readers of streams.
             return responses.from_error(Overloaded("too many response bytes are buffered for slow readers"))
         try:
@@ -570,8 +574,8 @@ def _serve_static(raw_path: bytes, method: str, scope: Scope, mount: bytes) -> R
     """Return the response for a path outside every API. It reveals nothing, so it needs no credentials."""
     if raw_path in (b"/", b"") and method in ("GET", "HEAD"):
         return _welcome(dict(scope["headers"]).get(b"host", b"127.0.0.1:4437") + mount)
-    if raw_path == paths.JS_MODULE and method in ("GET", "HEAD"):
-        return js_module.respond(dict(scope["headers"]))
+    if raw_path == paths.JS_MODULE:
+        return js_module.respond(dict(scope["headers"])) if method in ("GET", "HEAD") else _read_only()
     if raw_path in (b"/metrics", b"/livez", b"/readyz"):
         message = f"{raw_path.decode()} is served on the --ops address (on a node, port 4440 by default), not here"
         return responses.problem(404, "not_found", message)
@@ -627,6 +631,10 @@ def _preflight(headers: dict[bytes, bytes], *, is_stream: bool) -> Response:
 def _not_allowed() -> Response:
     message = "method not allowed; streams support " + METHODS.decode()
     return responses.problem(405, "method_not_allowed", message, ((b"allow", METHODS),))
+
+
+def _read_only() -> Response:
+    return responses.problem(405, "method_not_allowed", "use GET or HEAD", ((b"allow", b"GET, HEAD, OPTIONS"),))
 
 
 def _welcome(host: bytes) -> Response:

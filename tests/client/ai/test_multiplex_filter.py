@@ -11,6 +11,7 @@ from fastapi import FastAPI
 
 from durable_streams_client import Client
 from durable_streams_client.ai import ReadProxy
+from durable_streams_client.ai.multiplex_filter import MultiplexFilter
 from durable_streams_client.ai.read_proxy import MAX_BODY_BYTES
 from durable_streams_client.transport.http.asgi import create_asgi_client
 from durable_streams_client.transport.http.sse import Event, parse_event
@@ -125,3 +126,20 @@ async def test_forwards_encoding_and_last_event_id_of_plain_read() -> None:
         data, _ = events_of(await browser.get(f"{url}&data_encoding=base64"))
         assert data.data == b"bWluZS9hIGI="
         assert [event.type for event in events_of(await browser.get(f"{url}&lastEventId={data.id}"))] == ["control"]
+
+
+async def test_checks_a_recreated_stream_again_even_without_a_deleted_event() -> None:
+    decisions = [True, False]
+
+    async def allow_first_owner(_path: str) -> bool:
+        return decisions.pop(0)
+
+    streams, created = MultiplexFilter(allow_first_owner), b"event: created\ndata:{}\nid:p runs/1\n\n"
+    assert [await streams.allows_event(created) for _ in range(2)] == [True, False]
+
+
+async def test_forwards_a_long_url_without_an_id() -> None:
+    url = "mine/" + "x" * 200
+    async with proxy_with_node() as proxy, browser_for(make_app(proxy)) as browser:
+        (event,) = events_of(await browser.post(URL, json={"streams": [{"url": url}]}))
+    assert (event.id, json.loads(event.data)["status"]) == (url, 404)

@@ -391,6 +391,7 @@ test("a prefix resumes with the state of each stream", async () => {
   const events = open().collect("p é/", { offset: "now" });
   const prefix = "p%20%C3%A9/";
   let request = await nextRequest();
+  await request.send(prefix, "started", { offset: "now:1" });
   for (const name of ["open", "closed", "deleted", "denied", "unread"]) {
     await request.send(`${prefix} ${prefix}${name}`, "created", { ...JSON_FORMAT, streamId: name, offset: "0" });
     if (name !== "unread") await request.send(`${prefix} ${prefix}${name}`, "open", JSON_FORMAT);
@@ -403,7 +404,7 @@ test("a prefix resumes with the state of each stream", async () => {
 
   request = await nextRequest();
   const [{ offset, streams }] = request.entries.prefixes;
-  assert.equal(offset, "now");
+  assert.equal(offset, "now:1");
   const states = streams.map((stream) => `${stream.streamId}@${stream.offset}`);
   assert.deepEqual(states, ["open@2", "closed@undefined", "denied@undefined", "unread@0"]);
   await request.send(prefix, "listed");

@@ -3,7 +3,6 @@
 import re
 from collections import Counter
 from enum import Enum
-from typing import Literal
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
@@ -20,9 +19,12 @@ MAX_STREAMS = MAX_PREFIX_STREAMS
 MAX_PREFIXES = 100
 MAX_URL_CHARS = 4096
 MAX_FIELD_CHARS = 128
-"""Maximum length of an ID or an offset."""
+"""Maximum length of an offset or a stream ID. The ``id`` of an entry may be this much longer than its URL."""
+MAX_PARAMETERS = 16
+"""Maximum number of query parameters in a URL. Every attempt to read the stream parses them."""
 
 _VISIBLE_ASCII = re.compile(r"[!-~]*")
+_PREFIX_OFFSET = re.compile(r"-1|now(:[0-9]{1,16})?")
 _START_PARAMETERS = ("offset", "tail", "since")
 _PARENT = "../"
 
@@ -73,7 +75,8 @@ class PrefixEntry(msgspec.Struct, forbid_unknown_fields=True):
     url: str
     id: str = ""
     include: Include = Include.DATA
-    offset: Literal["-1", "now"] = "-1"
+    offset: str = "-1"
+    """``-1``, ``now``, or ``now:TIME`` with the Unix time in milliseconds at which the client first sent ``now``."""
     streams: list[KnownStream] = []
 
     @property
@@ -102,6 +105,14 @@ class MultiplexRequest(msgspec.Struct, forbid_unknown_fields=True):
         return [stream.url for stream in self.streams] + [each.url for entry in self.prefixes for each in entry.streams]
 
 
+def estimate_resume_bytes(url: str) -> int:
+    """Return the part of ``MAX_BODY_BYTES`` that a stream takes in a later request.
+
+    It is at least ``1 / MAX_STREAMS`` of the whole, so that this one figure reflects both limits of a request.
+    """
+    return max(len(url) + 2 * MAX_FIELD_CHARS, MAX_BODY_BYTES // MAX_STREAMS)
+
+
 def decode(body: bytes, limits: Limits) -> MultiplexRequest:
     """Decode and validate a request body. An invalid stream URL is left to the read, which reports it as an event."""
     if len(body) > MAX_BODY_BYTES:
@@ -118,7 +129,10 @@ def decode(body: bytes, limits: Limits) -> MultiplexRequest:
     if len(request.urls) > MAX_STREAMS:
         raise BadRequest("streams", f"has more than {MAX_STREAMS} entries, including those of prefixes", TOO_LARGE)
     for entry in entries:
-        _check_texts(url=entry.url, id=entry.id, offset=entry.offset)
+        _check_texts(url=entry.url, offset=entry.offset)
+        _check_texts(len(entry.url), id=entry.id)
+        if entry.url.count("&") >= MAX_PARAMETERS:
+            raise BadRequest("url", f"has more than {MAX_PARAMETERS} query parameters")
         entry.id = entry.id or entry.url or "*"
     repeated_id, count = Counter(entry.id for entry in entries).most_common(1)[0]
     if count > 1:
@@ -130,6 +144,10 @@ def decode(body: bytes, limits: Limits) -> MultiplexRequest:
 
 def _check_prefix(entry: PrefixEntry, limits: Limits) -> None:
     prefix = validation.validate_prefix(entry.prefix, "url", limits.max_path_bytes)
+    if entry.url.partition("?")[2] not in ("", "data_encoding=base64"):
+        raise BadRequest("url", "of a prefix may have no query other than data_encoding=base64")
+    if not _PREFIX_OFFSET.fullmatch(entry.offset):
+        raise BadRequest("offset", "of a prefix must be -1, now, or the offset of its started event")
     if entry.streams and entry.include is Include.CHANGES:
         raise BadRequest("streams", 'cannot be combined with "include": "changes"')
     known_paths = set[str]()
@@ -142,9 +160,9 @@ def _check_prefix(entry: PrefixEntry, limits: Limits) -> None:
         known_paths.add(path)
 
 
-def _check_texts(**texts: str | None) -> None:
+def _check_texts(extra_chars: int = 0, /, **texts: str | None) -> None:
     """Reject a value that could not be copied into an SSE field or a URL."""
     for field, text in texts.items():
-        max_chars = MAX_URL_CHARS if field == "url" else MAX_FIELD_CHARS
+        max_chars = MAX_URL_CHARS if field == "url" else MAX_FIELD_CHARS + extra_chars
         if text is not None and (len(text) > max_chars or not _VISIBLE_ASCII.fullmatch(text)):
             raise BadRequest(field, f"must have at most {max_chars} visible ASCII characters; percent-encode others")

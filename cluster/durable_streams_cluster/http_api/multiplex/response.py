@@ -1,18 +1,20 @@
 """The reads and prefixes of a multiplexed response: their limits, their errors, and the end of the response."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 
 from durable_streams_cluster.api import prefix_watch
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import StreamService
+from durable_streams_cluster.api.interface import ListedStream, StreamService
 from durable_streams_cluster.api.prefix_watch import Interrupted, Listed, PrefixEvent, StreamCreated, StreamDeleted
-from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.common.clock import Clock
@@ -25,7 +27,14 @@ from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.extensions import Request
 from durable_streams_cluster.http_api.live import SSE_HEADERS
 from durable_streams_cluster.http_api.multiplex.outbox import Outbox
-from durable_streams_cluster.http_api.multiplex.request import Include, MultiplexRequest, PrefixEntry, StreamEntry
+from durable_streams_cluster.http_api.multiplex.request import (
+    MAX_BODY_BYTES,
+    Include,
+    MultiplexRequest,
+    PrefixEntry,
+    StreamEntry,
+    estimate_resume_bytes,
+)
 from durable_streams_cluster.http_api.multiplex.stream_read import ServeRead, StreamRead
 from durable_streams_cluster.http_api.push import PUSH_KEY
 from durable_streams_cluster.http_api.responses import Response
@@ -36,6 +45,11 @@ STARTS_PER_ITERATION = 16
 """Number of reads that all responses together start in one iteration of the event loop."""
 RESTART_DELAY_S = 0.1
 """The pause before a read that has ended without an error starts again."""
+STREAMS_PER_CHARGE, PREFIXES_PER_CHARGE = 100, 10
+"""The numbers of entries that count as one more request for the rate limit.
+
+A client sends all its streams again whenever it adds one. A charge for each stream would starve some of them.
+"""
 RETRY_STATUSES = (429, 503)
 
 
@@ -59,7 +73,7 @@ class MultiplexedReads:
         self.known_streams = prefix_watch.create_known_streams_limit()
         self._budget = budget
         self._limits = limits
-        self._clock = clock
+        self.clock = clock
         self._reads, self._anonymous_reads = (
             FairCapacity(limit, f"too many multiplexed reads{kind} in this process: the limit is {limit}")
             for limit, kind in ((MAX_READS_PER_NODE, ""), (MAX_ANONYMOUS_READS, " without credentials"))
@@ -77,10 +91,12 @@ class MultiplexedReads:
         """Stream the response. Raises Overloaded or ShuttingDown before it has started."""
         if self._is_draining:
             raise ShuttingDown("this node is shutting down; resume on another node")
+        if extra_requests := len(request.urls) // STREAMS_PER_CHARGE + len(request.prefixes) // PREFIXES_PER_CHARGE:
+            self.auth.charge(principal, requests=extra_requests)
         reads = self._anonymous_reads if principal.is_anonymous and self.auth.is_enabled else self._reads
         outbox = Outbox(http_request.send, http_request.scope.get(PUSH_KEY), self._budget)
         response = _Response(self, http_request, principal, outbox, reads)
-        lifetime_s = min(self._limits.sse_lifetime_s, principal.remaining_ms(self._clock.wall_ms()) / 1000)
+        lifetime_s = min(self._limits.sse_lifetime_s, principal.remaining_ms(self.clock.wall_ms()) / 1000)
         request_bytes = prefix_watch.estimate_known_bytes(request.urls)
         with reads.hold(len(request.prefixes)), self.known_streams.hold(request_bytes):
             self._responses.add(response)
@@ -108,12 +124,15 @@ class _Response:
         self._open_reads: dict[str, tuple[StreamRead, asyncio.Task[None]]] = {}
         self._waiting_reads: dict[str, StreamRead] = {}
         """The reads that a limit keeps from starting, in order. Like ``_open_reads``, they are keyed by label."""
-        self._listed_prefixes: set[str] = set()
-        """The IDs of the prefixes that have had their first ``listed`` event."""
+        self._resume_bytes = Counter[str]()
+        """The size of the client's next request, by the ID of the prefix. The empty ID stands for the named streams."""
         self._has_ended = False
 
     async def run(self, request: MultiplexRequest, lifetime_s: float, keep_alive_s: float) -> None:
         """Send the response until it ends or the client disconnects."""
+        self._resume_bytes[""] = sum(estimate_resume_bytes(entry.url) for entry in request.streams)
+        for prefix in request.prefixes:
+            self._resume_bytes[prefix.id] = sum(estimate_resume_bytes(stream.url) for stream in prefix.streams)
         deadline = asyncio.get_running_loop().call_later(lifetime_s, self.end)
         async with self._group:
             monitors = [self._group.create_task(job) for job in (self._watch_client(), self._tick(keep_alive_s))]
@@ -240,7 +259,11 @@ class _Response:
     # --- Prefixes.
 
     async def _follow_prefix(self, entry: PrefixEntry) -> None:
+        if entry.offset == "now":
+            entry.offset = f"now:{self._shared.clock.wall_ms()}"
+            await self._outbox.put("started", entry.id, {"offset": entry.offset})
         error = await self._retry(entry.id, partial(self._watch_prefix, entry))
+        del self._resume_bytes[entry.id]
         for label in [*self._open_reads, *self._waiting_reads]:
             if label.startswith(f"{entry.id} "):
                 self._stop_read(label)
@@ -257,7 +280,6 @@ class _Response:
             current.check_list(entry.prefix)
 
         try:
-            shared.auth.charge(principal, requests=1)
             authorize(principal)
             with principal.live_read():
                 await shared.auth.cancel_on_revocation(principal, authorize, self._run_watch(entry))
@@ -280,8 +302,10 @@ class _Response:
 
     async def _on_prefix_event(self, entry: PrefixEntry, event: PrefixEvent) -> None:
         match event:
-            case StreamCreated(info, is_from_listing):
-                skips_history = entry.offset == "now" and is_from_listing and entry.id not in self._listed_prefixes
+            case StreamCreated(info):
+                self._count_resume_bytes(entry, estimate_resume_bytes(quote(info.path)))
+                started_ms = int(entry.offset.partition(":")[2] or 0)
+                skips_history = isinstance(info, ListedStream) and info.created_at_ms < started_ms
                 offset = str(info.next_offset) if skips_history else "-1"
                 fields = {
                     "streamId": info.stream_id,
@@ -292,13 +316,22 @@ class _Response:
                 await self._outbox.put("created", entry.label(info.path), fields)
                 await self._add_member(entry, info.path, info.stream_id, offset)
             case StreamDeleted(path):
+                self._count_resume_bytes(entry, -estimate_resume_bytes(quote(path)))
                 self._stop_read(entry.label(path))
                 await self._outbox.put("deleted", entry.label(path), {})
             case Listed():
-                self._listed_prefixes.add(entry.id)
+                entry.offset = "-1"
                 await self._outbox.put("listed", entry.id, {})
             case Interrupted(error):
                 await self._report(entry.id, responses.from_error(error))
+
+    def _count_resume_bytes(self, entry: PrefixEntry, change: int) -> None:
+        """Raise BadRequest rather than report a stream with which the client could no longer resume."""
+        if entry.include is not Include.CHANGES:
+            self._resume_bytes[entry.id] += change
+            if change > 0 and self._resume_bytes.total() > MAX_BODY_BYTES:
+                rule = "matches more streams than one request can resume; follow a longer prefix, or delete old streams"
+                raise BadRequest("prefix", rule, TOO_LARGE)
 
     async def _add_member(self, entry: PrefixEntry, path: str, stream_id: str, offset: str) -> None:
         if entry.include is Include.DATA:

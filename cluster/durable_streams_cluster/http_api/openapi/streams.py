@@ -435,13 +435,14 @@ _LIST = Operation(
 )
 _RELATIVE_URL = explain(matching("[!-~]*"), "A percent-encoded URL, relative to `/v1/stream/`.")
 _LABEL = explain(matching("[!-~]*"), "The `id` of the entry's events. The default is `url`.")
+_ENTRY_OFFSET = explain(matching("[!-~]*"), "The start position. An invalid one gets an `error` event.")
 _PREFIX_ENTRY = record(
     {"url": _RELATIVE_URL},
     id=_LABEL,
     include=explain(one_of("data", "streams", "changes"), "The events to report. The default is `data`."),
-    offset=explain(one_of("-1", "now"), "Where to start in the streams that already exist."),
+    offset=explain(matching("-1|now(:[0-9]+)?"), "Where to start in the streams that already exist."),
     streams=explain(
-        array(record({"url": _RELATIVE_URL, "streamId": STRING}, offset=POSITION)),
+        array(record({"url": _RELATIVE_URL, "streamId": STRING}, offset=_ENTRY_OFFSET)),
         "The streams that earlier responses have reported. One without `offset` is not read.",
     ),
 )
@@ -456,7 +457,9 @@ _MULTIPLEX = Operation(
     parameters=[Query("live", "Selects this operation.", one_of("sse"), is_required=True)],
     body={
         "application/json": record(
-            {}, streams=array(record({"url": _RELATIVE_URL}, offset=POSITION, id=_LABEL)), prefixes=array(_PREFIX_ENTRY)
+            {},
+            streams=array(record({"url": _RELATIVE_URL}, offset=_ENTRY_OFFSET, id=_LABEL)),
+            prefixes=array(_PREFIX_ENTRY),
         )
     },
     is_body_required=True,
@@ -466,7 +469,7 @@ _MULTIPLEX = Operation(
             content={
                 "text/event-stream": record(
                     {},
-                    event=one_of("open", "data", "control", "created", "deleted", "listed", "error"),
+                    event=one_of("open", "data", "control", "started", "created", "deleted", "listed", "error"),
                     data=STRING,
                     id=explain(STRING, "The label of the stream or prefix."),
                 )

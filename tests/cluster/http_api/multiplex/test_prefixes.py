@@ -9,6 +9,7 @@ from durable_streams_cluster.api import prefix_watch
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.http_api.multiplex import response
+from durable_streams_cluster.http_api.multiplex.request import estimate_resume_bytes
 from durable_streams_cluster.service import listing_changes
 from durable_streams_cluster.streams.commands import Delete, Fork
 from tests.cluster.auth.factories import POLICY, STATIC_TOKEN
@@ -97,12 +98,42 @@ async def test_never_mixes_the_data_of_a_stream_and_its_successor() -> None:
 async def test_now_skips_only_the_history_of_existing_streams() -> None:
     world = await start_node()
     await put(world.streams, "runs/old", b"history")
+    await asyncio.sleep(1)
     read = MultiplexedRead(world.app, prefixes=[{**RUNS, "offset": "now"}])
     await asyncio.sleep(1)
     await world.streams.submit(append("runs/old", b"live"))
     await put(world.streams, "runs/new", b"first")
     await asyncio.sleep(1)
     assert (read.text("p runs/old"), read.text("p runs/new")) == ("live", "first")
+    await read.close()
+
+
+async def test_now_keeps_its_meaning_when_a_request_ends_before_all_shards_are_listed() -> None:
+    async with running_shards(2) as deployment:
+        old, new = deployment.path_on(1, "runs/old"), deployment.path_on(0, "runs/new")
+        await put(deployment.shards[1].local, old, b"history")
+        await asyncio.sleep(1)
+        deployment.cut(1)
+        first = MultiplexedRead(deployment.shards[0].app, prefixes=[{**RUNS, "offset": "now"}])
+        await asyncio.sleep(1)
+        await first.close()
+        await put(deployment.shards[0].local, new, b"first")
+        deployment.heal(1)
+        (started,) = first.events("p")
+        second = MultiplexedRead(deployment.shards[0].app, prefixes=[{**RUNS, **started.fields}])
+        await asyncio.sleep(10)
+        assert (second.names(f"p {old}"), second.text(f"p {new}")) == (["created", "open", "control"], "first")
+        await second.close()
+
+
+async def test_reports_only_as_many_streams_as_one_request_can_resume(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(response, "MAX_BODY_BYTES", 3 * estimate_resume_bytes(""))
+    world = await start_node()
+    read = MultiplexedRead(world.app, prefixes=[{"url": "a/"}, {"url": "b/"}])
+    for path in ("a/1", "b/1", "a/2", "b/2", "a/3"):
+        await put(world.streams, path)
+        await asyncio.sleep(1)
+    assert (read.errors("a/"), read.errors("b/"), read.text("a/ a/3")) == ([], [(413, False)], "x")
     await read.close()
 
 

@@ -173,6 +173,17 @@ async def test_stream_beyond_a_limit_reports_it_and_starts_later(limit: str, mon
     await read.close()
 
 
+async def test_request_rate_limit_does_not_delay_the_streams_of_an_accepted_request() -> None:
+    server = await start_authenticated_app(POLICY + "[limits]\nrequests-per-second = 2")
+    paths = [f"chats/s{number}" for number in range(150)]
+    await asyncio.gather(*(server.world.streams.submit(create(path)) for path in paths))
+    reads = [MultiplexedRead(server.app, *paths, token=token("read:chats/")) for _ in range(20)]
+    await asyncio.sleep(0.5)
+    assert (len(reads[0].events(name="open")), reads[-1].status) == (len(paths), 429)
+    for read in reads:
+        await read.close()
+
+
 @pytest.mark.parametrize("cause", ["lifetime", "expiry", "drain"])
 async def test_response_ends_without_errors(cause: str) -> None:
     server = await start_authenticated_app()
@@ -198,7 +209,10 @@ async def test_response_ends_without_errors(cause: str) -> None:
         ('{"streams": [{"url": "s"}, {"url": "s"}]}', 400),
         ('{"streams": [{"url": "s", "id": "a b"}]}', 400),
         ('{"streams": [{"url": "s", "id": "a\\u000aevent: data"}]}', 400),
+        ('{"streams": [{"url": "s?' + "a&" * 16 + '"}]}', 400),
         ('{"prefixes": [{"url": "a%00"}]}', 400),
+        ('{"prefixes": [{"url": "a/?limit=1"}]}', 400),
+        ('{"prefixes": [{"url": "a/", "offset": "now:x"}]}', 400),
         ('{"prefixes": [{"url": "__ds/"}]}', 404),
         ('{"prefixes": [{"url": "a/", "streams": [{"url": "b/1", "streamId": "1"}]}]}', 400),
         ('{"prefixes": [{"url": "a/", "include": "changes", "streams": [{"url": "a/1", "streamId": "1"}]}]}', 400),
