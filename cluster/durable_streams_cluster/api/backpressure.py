@@ -72,9 +72,12 @@ class ResponseBudget:
             return True
         if (principal := current_principal.get()) is None:
             return False
-        own = self._unsent_by_principal.get(principal, 0)
-        is_within_share = own + size <= limits.max_unsent_bytes // RESERVE_SHARE_DIVISOR
-        return is_within_share and unsent + size <= limits.max_unsent_bytes + limits.max_append_bytes
+        share = limits.max_unsent_bytes // RESERVE_SHARE_DIVISOR
+        if self._unsent_by_principal.get(principal, 0) + size > share:
+            return False
+        # Small responses are always sent, so a principal can exceed the budget. That must not use up the reserves.
+        within_shares = sum(own for own in self._unsent_by_principal.values() if own <= share)
+        return min(within_shares, unsent - limits.max_unsent_bytes) + size <= limits.max_append_bytes
 
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""

@@ -21,7 +21,7 @@ from durable_streams_cluster.common.limits import MIB
 MAX_PREFIX_STREAMS = 10_000
 """Maximum number of streams that one watch remembers."""
 MAX_KNOWN_BYTES = 64 * MIB
-"""Maximum memory for the streams that all watches of one listener remember. It fits 90,000 paths of 60 bytes."""
+"""Maximum memory for the streams that are tracked on one listener. It fits 90,000 paths of 60 bytes."""
 LISTING_PAGE_STREAMS = 100
 """The page size of a listing. It is small, because the watch holds a page while it waits for a slow client."""
 RETRY_DELAY_S = 1.0
@@ -56,7 +56,7 @@ Emit = Callable[[PrefixEvent], Awaitable[None]]
 
 
 def create_known_streams_limit() -> FairCapacity:
-    """Return the limit in bytes that the watches of one listener share."""
+    """Return a limit in bytes. Each listener has one, and passes it to every ``PrefixWatch``."""
     return FairCapacity(MAX_KNOWN_BYTES, "too many streams are being followed in this process")
 
 

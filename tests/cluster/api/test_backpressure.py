@@ -73,6 +73,12 @@ def test_reserves_of_all_principals_are_bounded() -> None:
     assert budget.unsent_bytes == 192 * KIB
 
 
+def test_principal_far_above_the_budget_does_not_use_up_the_reserves() -> None:
+    budget = ResponseBudget(replace(LIMITS, max_append_bytes=100 * KIB))
+    budget.charge("heavy", 10 * LIMITS.max_unsent_bytes)
+    assert (can_send_to(budget, "heavy", 12 * KIB), can_send_to(budget, "other", 12 * KIB)) == (False, True)
+
+
 async def test_page_respects_max_bytes_without_splitting_appends() -> None:
     world = await start_node()
     await world.streams.submit(create("s"))

@@ -30,6 +30,7 @@ from tests.cluster.server.access_harness import BINARY, OK, Endpoint, Tenant, au
 from tests.cluster.server.test_access_table import HOLDER_HEADERS, HTTP, METADATA_HEADER, RPCS, STREAM, Row, json_stream
 from tests.robustness.security.pathological import HttpRequest, http_variants, rpc_variants
 from tests.support.cluster_process import PORT_STRIDE, LocalCluster, is_running, running_cluster
+from tests.support.multiplex import URL as MULTIPLEX_URL
 from tests.support.server_process import LOOPBACK, free_ports, peak_resident_mb
 
 TIMEOUT_S = 60
@@ -83,6 +84,9 @@ class CapturingTenant(Tenant):
         content = json.dumps(body["json"]).encode() if "json" in body else body.get("content", b"")
         all_headers = {"authorization": self.bearer(), "content-type": BINARY, **(headers or {})}
         raise Captured(method, HttpRequest(method, target, all_headers, content))
+
+    async def multiplex(self, body: object) -> str:
+        return await self.http(f"POST {MULTIPLEX_URL}", {"content-type": JSON}, json=body)
 
     async def rpc(self, name: str, **fields: Any) -> str:
         method = descriptor_pool.Default().FindMethodByName(f"durable_streams.v1.{name}")

@@ -29,6 +29,7 @@ from durable_streams_cluster.http_api.openapi.model import (
     explain,
     integer,
     matching,
+    nullable,
     one_of,
     record,
 )
@@ -435,7 +436,7 @@ _LIST = Operation(
 )
 _RELATIVE_URL = explain(matching("[!-~]*"), "A percent-encoded URL, relative to `/v1/stream/`.")
 _LABEL = explain(matching("[!-~]*"), "The `id` of the entry's events. The default is `url`.")
-_ENTRY_OFFSET = explain(matching("[!-~]*"), "The start position. An invalid one gets an `error` event.")
+_ENTRY_OFFSET = explain(nullable(matching("[!-~]*")), "The start position. An invalid one gets an `error` event.")
 _PREFIX_ENTRY = record(
     {"url": _RELATIVE_URL},
     id=_LABEL,
