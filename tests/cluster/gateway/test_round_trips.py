@@ -194,7 +194,7 @@ def test_page_round_trips_without_its_cached_encodings(page: Page) -> None:
     assert over_link(page) == replace(page, encoded={})
 
 
-INFO_FIELDS = TEXTS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES, TEXTS, TEXTS
+INFO_FIELDS = TEXTS, TEXTS, TYPES, OFFSETS, OFFSETS, st.booleans(), TTLS, EXPIRY_TIMES, TEXTS, TEXTS
 LISTED_STREAMS = st.builds(
     ListedStream,
     *INFO_FIELDS,

@@ -109,7 +109,7 @@ async def test_outcomes_match_those_of_local_fork(
             requests = (command, command, replace(command, ttl_s=77))
             outcomes = [await streams.submit(replace(request, path=path)) for request in requests]
             rows = (await streams.list_streams(path, "", 1)).streams
-            varying = {"path": "", "metadata_version": "", "created_at_ms": 0, "shard": None}
+            varying = {"path": "", "stream_id": "", "metadata_version": "", "created_at_ms": 0, "shard": None}
             return [*outcomes, *(replace(row, **varying) for row in rows)]
 
         assert await observe(1) == await observe(0)
