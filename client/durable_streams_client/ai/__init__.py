@@ -12,7 +12,7 @@ Requires the ``[ai]`` extra.
 """
 
 from durable_streams_client.ai.httpx_transport import DurableTransport, FileResumeStore, ResumeStore
-from durable_streams_client.ai.providers import ag_ui_events, ui_message_chunks
+from durable_streams_client.ai.providers import ToolLoop, ag_ui_events, chat_completions_prompt, ui_message_chunks
 from durable_streams_client.ai.read_proxy import ReadProxy
 from durable_streams_client.ai.tanstack import ChatSessions
 from durable_streams_client.ai.vercel import UIMessageStreams
@@ -23,7 +23,9 @@ __all__ = [
     "FileResumeStore",
     "ReadProxy",
     "ResumeStore",
+    "ToolLoop",
     "UIMessageStreams",
     "ag_ui_events",
+    "chat_completions_prompt",
     "ui_message_chunks",
 ]

@@ -3,7 +3,8 @@
 import json
 import logging
 from codecs import BOM_UTF8
-from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from durable_streams_client._internal.encoding import SerializedJson, dump_json
@@ -12,11 +13,24 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Chunk = Mapping[str, Any]
+ResponseSource = AsyncIterable[Any] | Awaitable[AsyncIterable[Any]]
 JSON_TYPE = "application/json"
 
 
-async def iter_chunks(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
-    """Normalize the items of a response source to one mapping per chunk.
+@asynccontextmanager
+async def open_source(source: ResponseSource) -> AsyncIterator[AsyncIterable[Any]]:
+    """Await a source if necessary, and close it after the block, so that the model stops generating."""
+    items = source if isinstance(source, AsyncIterable) else await source
+    try:
+        yield items
+    finally:
+        close = getattr(items, "aclose", None) or getattr(items, "close", None)
+        if close is not None and isinstance(closing := close(), Awaitable):
+            await closing
+
+
+async def iter_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
+    """Normalize the items of a response source to one mapping per chunk, and close the source.
 
     Args:
         source: An async iterable of mappings, pydantic models, or server-sent events. Models are serialized by alias,
@@ -27,16 +41,17 @@ async def iter_chunks(source: AsyncIterable[Any]) -> AsyncIterator[Chunk]:
         TypeError: The source yielded an item of another type.
     """
     parser = SseParser()
-    async for item in source:
-        if isinstance(item, Mapping):
-            yield item
-        elif isinstance(item, str | bytes):
-            for chunk in parser.feed(item):
-                yield chunk
-        elif hasattr(item, "model_dump"):
-            yield item.model_dump(mode="json", by_alias=True, exclude_none=True)
-        else:
-            raise TypeError(f"a chunk must be a mapping, a pydantic model or SSE text, not {type(item).__name__}")
+    async with open_source(source) as items:
+        async for item in items:
+            if isinstance(item, Mapping):
+                yield item
+            elif isinstance(item, str | bytes):
+                for chunk in parser.feed(item):
+                    yield chunk
+            elif hasattr(item, "model_dump"):
+                yield item.model_dump(mode="json", by_alias=True, exclude_none=True)
+            else:
+                raise TypeError(f"a chunk must be a mapping, a pydantic model or SSE text, not {type(item).__name__}")
     for chunk in parser.feed(SseParser.END_OF_EVENT):
         yield chunk
 

@@ -20,7 +20,7 @@ class AgUiEncoder:
         self._last_part: events.BlockKind | None = None
         """The kind of the message's last part, or None for a tool call or result."""
         self._reasoning_id = ""
-        self._client_calls: list[Chunk] = []
+        self._client_calls: dict[str, Chunk] = {}
         self._metadata: dict[str, list[Chunk]] = {}
         """The sources and files. No AG-UI event makes TanStack AI add parts for them."""
 
@@ -50,7 +50,7 @@ class AgUiEncoder:
             case events.Finish():
                 yield from self._flush_metadata()
                 yield from self._finish_run(event)
-            case events.Abort():
+            case events.Abort() | events.NextStep():
                 yield from self._flush_metadata()
             case _:
                 assert_never(event)
@@ -92,9 +92,7 @@ class AgUiEncoder:
         yield {"type": "REASONING_END", "messageId": self._reasoning_id}
         yield {"type": "STEP_FINISHED", "stepName": self._reasoning_id}
 
-    def _encode_tool_event(
-        self, event: events.ToolStart | events.ToolDelta | events.ToolEnd | events.ToolResult
-    ) -> Iterator[Chunk]:
+    def _encode_tool_event(self, event: events.ToolEvent) -> Iterator[Chunk]:
         match event:
             case events.ToolStart(call):
                 yield from self._ensure_message()
@@ -115,8 +113,9 @@ class AgUiEncoder:
                 if error:
                     yield self._encode_result(call, None, error)
                 elif not call.is_provider_executed:
-                    self._client_calls.append({"toolCallId": call.id, "toolName": call.name, "input": value})
+                    self._client_calls[call.id] = {"toolCallId": call.id, "toolName": call.name, "input": value}
             case events.ToolResult(call, output, error):
+                self._client_calls.pop(call.id, None)
                 yield self._encode_result(call, output, error)
 
     def _encode_result(self, call: ToolCall, output: Any, error: str) -> Chunk:
@@ -133,7 +132,7 @@ class AgUiEncoder:
 
     def _finish_run(self, finish: events.Finish) -> Iterator[Chunk]:
         # TanStack AI 0.x runs a client tool on this event. 1.x runs every call without a result when the run finishes.
-        for call in self._client_calls:
+        for call in self._client_calls.values():
             yield {"type": "CUSTOM", "name": "tool-input-available", "value": call}
         # A run that ends in tools must finish with "stop". After "tool_calls", TanStack AI waits for another run. After
         # other reasons, it skips the client's tools, or sends a new request if the last part is a tool result.

@@ -2,18 +2,21 @@
 
 import logging
 import math
-from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import aclosing
 from typing import Any
 from uuid import uuid4
 
-from durable_streams_client.ai.chunks import Chunk, SseParser
+from durable_streams_client.ai.chunks import Chunk, ResponseSource, SseParser, open_source
 from durable_streams_client.ai.providers.ag_ui import AgUiEncoder
 from durable_streams_client.ai.providers.anthropic_messages import AnthropicMessagesParser
 from durable_streams_client.ai.providers.builder import ResponseBuilder
 from durable_streams_client.ai.providers.chat_completions import ChatCompletionsParser
-from durable_streams_client.ai.providers.events import Encoder
+from durable_streams_client.ai.providers.events import BlockDelta, Encoder, Event, NextStep, ToolEnd
 from durable_streams_client.ai.providers.fields import Fields, describe_error, get_object, get_text
+from durable_streams_client.ai.providers.prompt import AnsweredCall, encode_step
 from durable_streams_client.ai.providers.responses import ResponsesParser
+from durable_streams_client.ai.providers.tool_loop import ToolLoop, run_tool
 from durable_streams_client.ai.providers.ui_message import UIMessageEncoder
 from durable_streams_client.errors import ModelError
 
@@ -23,12 +26,14 @@ _SNAPSHOT_FIELDS = {"snapshot", "parsed", "parsed_arguments"}
 """The fields in which stream helpers repeat the response so far. Copying them would take quadratic time."""
 
 
-def ui_message_chunks(source: AsyncIterable[Any], message_id: str | None = None) -> AsyncIterator[Chunk]:
+def ui_message_chunks(source: ResponseSource | ToolLoop, message_id: str | None = None) -> AsyncIterator[Chunk]:
     """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``UIMessageStreams``.
 
     Args:
         source: One streaming response in the Chat Completions, Responses or Anthropic Messages format: the events of
-            the OpenAI or Anthropic client, mappings, or SSE text. Unknown and malformed events are skipped.
+            the OpenAI or Anthropic client, mappings, or SSE text. Unknown and malformed events are skipped. Pass the
+            result of ``create(stream=True)`` without awaiting it, so that a stop works before the first token. The
+            stream is closed afterwards. For several model calls, pass a ``ToolLoop``.
         message_id: The ID of the assistant message. Defaults to a random ID.
 
     Returns:
@@ -40,7 +45,7 @@ def ui_message_chunks(source: AsyncIterable[Any], message_id: str | None = None)
     return _convert(source, UIMessageEncoder(message_id or uuid4().hex))
 
 
-def ag_ui_events(source: AsyncIterable[Any], thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:
+def ag_ui_events(source: ResponseSource | ToolLoop, thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:
     """Convert provider events to the AG-UI events that TanStack AI uses, for ``ChatSessions``.
 
     Args:
@@ -57,30 +62,66 @@ def ag_ui_events(source: AsyncIterable[Any], thread_id: str, run_id: str | None 
     return _convert(source, AgUiEncoder(thread_id, run_id or uuid4().hex))
 
 
-async def _convert(source: AsyncIterable[Any], encoder: Encoder) -> AsyncIterator[Chunk]:
+async def _convert(source: ResponseSource | ToolLoop, encoder: Encoder) -> AsyncIterator[Chunk]:
     builder = ResponseBuilder()
-    parser = _SourceParser(builder)
-
-    def encode_new_events() -> Iterator[Chunk]:
-        for event in builder.take_events():
-            yield from encoder.encode(event)
-
+    events = _run_steps(source, builder) if isinstance(source, ToolLoop) else _read_step(source, builder)
     for chunk in encoder.start():
         yield chunk
-    try:
-        async for item in source:
-            parser.feed(item)
-            for chunk in encode_new_events():
+    async with aclosing(events):
+        async for event in events:
+            for chunk in encoder.encode(event):
                 yield chunk
-        parser.feed(SseParser.END_OF_EVENT)
-        builder.finish()
-    except Exception:
-        builder.abort()
-        for chunk in encode_new_events():
+    builder.finish()
+    for event in builder.take_events():
+        for chunk in encoder.encode(event):
             yield chunk
-        raise
-    for chunk in encode_new_events():
-        yield chunk
+
+
+async def _read_step(source: ResponseSource, builder: ResponseBuilder) -> AsyncGenerator[Event]:
+    """Yield the events of one model call."""
+    parser = _SourceParser(builder)
+    async with open_source(source) as items:
+        try:
+            async for item in items:
+                parser.feed(item)
+                for event in builder.take_events():
+                    yield event
+            parser.feed(SseParser.END_OF_EVENT)
+            builder.end_step()
+        except Exception:
+            builder.abort()
+            for event in builder.take_events():
+                yield event
+            raise
+    for event in builder.take_events():
+        yield event
+
+
+async def _run_steps(loop: ToolLoop, builder: ResponseBuilder) -> AsyncGenerator[Event]:
+    """Yield the events of each model call, followed by the results of its tools."""
+    prompt = list(loop.prompt)
+    for step in range(loop.max_steps):
+        if step:
+            yield NextStep()
+        text, requests, answered = "", list[ToolEnd](), list[AnsweredCall]()
+        async with aclosing(_read_step(loop.create(messages=prompt), builder)) as events:
+            async for event in events:
+                yield event
+                if isinstance(event, BlockDelta) and event.block.kind == "text":
+                    text += event.text
+                elif isinstance(event, ToolEnd) and not event.call.is_provider_executed:
+                    requests.append(event)
+        for request in requests:
+            call = AnsweredCall(request.call.id, request.call.name, request.input, None, request.error)
+            if call.error:
+                answered.append(call)
+            elif call.name in loop.tools:
+                result = await run_tool(loop.tools[call.name], request)
+                yield result
+                answered.append(call._replace(output=result.output, error=result.error))
+        if not requests or len(answered) < len(requests):
+            return
+        prompt = [*prompt, *encode_step(text, answered)]
 
 
 class _SourceParser:

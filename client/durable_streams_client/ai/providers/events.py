@@ -100,7 +100,7 @@ class ToolEnd(NamedTuple):
 
 
 class ToolResult(NamedTuple):
-    """The output or the error of a tool that the provider ran."""
+    """The output or the error of a tool that the provider or the backend ran."""
 
     call: ToolCall
     output: Any
@@ -122,6 +122,10 @@ class File(NamedTuple):
     media_type: str
 
 
+class NextStep(NamedTuple):
+    """The boundary between two model calls of one response."""
+
+
 class Finish(NamedTuple):
     """The end of a response that did not fail. ``usage`` has the token counts, or is empty."""
 
@@ -133,9 +137,8 @@ class Abort(NamedTuple):
     """The end of a response that failed. The caller reports the error to the page."""
 
 
-Event = (
-    BlockStart | BlockDelta | BlockEnd | ToolStart | ToolDelta | ToolEnd | ToolResult | Source | File | Finish | Abort
-)
+ToolEvent = ToolStart | ToolDelta | ToolEnd | ToolResult
+Event = BlockStart | BlockDelta | BlockEnd | ToolEvent | Source | File | NextStep | Finish | Abort
 
 
 class Encoder(Protocol):

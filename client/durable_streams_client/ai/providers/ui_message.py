@@ -9,7 +9,7 @@ from durable_streams_client.ai.providers.events import Event, Signature, ToolCal
 
 
 class UIMessageEncoder:
-    """An ``events.Encoder`` that writes a response as one message with one step."""
+    """An ``events.Encoder`` that writes a response as one message, with one step per model call."""
 
     def __init__(self, message_id: str) -> None:
         self._message_id = message_id
@@ -37,6 +37,9 @@ class UIMessageEncoder:
                 yield {"type": "source-document", "sourceId": source_id, "mediaType": media_type, "title": title}
             case events.File(url, media_type):
                 yield {"type": "file", "url": url, "mediaType": media_type}
+            case events.NextStep():
+                yield {"type": "finish-step"}
+                yield {"type": "start-step"}
             case events.Finish(reason, usage):
                 yield {"type": "finish-step"}
                 metadata = {"messageMetadata": {"usage": usage}} if usage else {}
@@ -47,9 +50,7 @@ class UIMessageEncoder:
                 assert_never(event)
 
 
-def _encode_tool_event(
-    event: events.ToolStart | events.ToolDelta | events.ToolEnd | events.ToolResult,
-) -> Iterator[Chunk]:
+def _encode_tool_event(event: events.ToolEvent) -> Iterator[Chunk]:
     match event:
         case events.ToolStart(call):
             yield {"type": "tool-input-start", **_call_fields(call), "toolName": call.name}
