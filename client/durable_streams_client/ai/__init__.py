@@ -11,7 +11,9 @@ provider's client through the durable proxy.
 Requires the ``[ai]`` extra.
 """
 
+from durable_streams_client.ai.chats import ChatSummary
 from durable_streams_client.ai.httpx_transport import DurableTransport, FileResumeStore, ResumeStore
+from durable_streams_client.ai.paths import tenant_prefix
 from durable_streams_client.ai.providers import ToolLoop, ag_ui_events, chat_completions_prompt, ui_message_chunks
 from durable_streams_client.ai.read_proxy import ReadProxy
 from durable_streams_client.ai.tanstack import ChatSessions
@@ -19,6 +21,7 @@ from durable_streams_client.ai.vercel import UIMessageStreams
 
 __all__ = [
     "ChatSessions",
+    "ChatSummary",
     "DurableTransport",
     "FileResumeStore",
     "ReadProxy",
@@ -27,5 +30,6 @@ __all__ = [
     "UIMessageStreams",
     "ag_ui_events",
     "chat_completions_prompt",
+    "tenant_prefix",
     "ui_message_chunks",
 ]

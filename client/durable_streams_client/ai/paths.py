@@ -1,27 +1,41 @@
-"""The mapping of chat IDs, which browsers choose, to stream paths."""
+"""The mapping of tenant names and chat IDs, which can contain any character, to segments of stream paths."""
 
 import re
 
 ESCAPE_PREFIX = "hex~"
-_INVALID_CHARACTER = re.compile("[\x00-\x1f\x7f\ud800-\udfff]")
+_INVALID_CHARACTER = re.compile("[/\x00-\x1f\x7f\ud800-\udfff]")
+_ESCAPED_SEGMENT = re.compile(f"{ESCAPE_PREFIX}((?:[0-9a-f]{{2}})+)")
 
 
-def chat_path(prefix: str, chat_id: str, *, allow_slash: bool) -> str:
-    """Return ``PREFIX/CHAT_ID``. The path is not percent-encoded: the transport does that.
+def tenant_prefix(tenant: str) -> str:
+    """Return the path prefix of all streams of a tenant, without percent-encoding.
 
-    An ID that is not valid in a path is replaced by ``hex~`` and its UTF-8 bytes in hexadecimal. So is an ID that
-    starts with ``hex~``, so that two chats never share a path.
+    Args:
+        tenant: The name of a user or an organization.
+
+    Returns:
+        ``tenants/TENANT/``. A name that is not one valid path segment, such as ``a/b``, is escaped.
 
     Raises:
-        ValueError: The chat ID is empty.
+        ValueError: The name is empty.
     """
-    if not chat_id:
-        raise ValueError("the chat ID must not be empty")
-    if (
-        chat_id.startswith(ESCAPE_PREFIX)
-        or _INVALID_CHARACTER.search(chat_id)
-        or not {"", ".", ".."}.isdisjoint(chat_id.split("/"))
-        or ("/" in chat_id and not allow_slash)
-    ):
-        chat_id = ESCAPE_PREFIX + chat_id.encode(errors="surrogatepass").hex()
-    return f"{prefix}/{chat_id}"
+    if not tenant:
+        raise ValueError("the tenant must not be empty; pass the ID of the signed-in user")
+    return f"tenants/{escape_segment(tenant)}/"
+
+
+def escape_segment(name: str) -> str:
+    """Return a name as one path segment. It is not percent-encoded: the transport does that.
+
+    A name that is not a valid segment is replaced by ``hex~`` and its UTF-8 bytes in hexadecimal. So is a name that
+    starts with ``hex~``, so that two names never share a segment, and ``-``, which would affect sharding.
+    """
+    if name.startswith(ESCAPE_PREFIX) or _INVALID_CHARACTER.search(name) or name in (".", "..", "-"):
+        return ESCAPE_PREFIX + name.encode(errors="surrogatepass").hex()
+    return name
+
+
+def unescape_segment(segment: str) -> str:
+    """Reverse ``escape_segment``. Lone surrogates are replaced, so that the result can be encoded as UTF-8."""
+    escaped = _ESCAPED_SEGMENT.fullmatch(segment)
+    return bytes.fromhex(escaped[1]).decode(errors="replace") if escaped else segment

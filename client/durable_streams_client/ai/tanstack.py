@@ -18,7 +18,7 @@ from durable_streams_client.ai.ag_ui import (
 )
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks, repair_surrogates
-from durable_streams_client.ai.paths import chat_path
+from durable_streams_client.ai.paths import escape_segment
 from durable_streams_client.ai.tanstack_messages import (
     Message,
     MessageBuilder,
@@ -113,7 +113,7 @@ class ChatSessions(ResponseWriter):
         Raises:
             ValueError: The chat ID is empty.
         """
-        return chat_path(self._prefix, chat_id, allow_slash=True)
+        return f"{self._prefix}/{escape_segment(chat_id)}"
 
     async def open(self, chat_id: str) -> Stream:
         """Create a chat's stream if it does not exist.
@@ -172,7 +172,7 @@ class ChatSessions(ResponseWriter):
         except BaseException:
             sink.producer.abort()
             raise
-        write_task = self._start_writing(stream.path, source, sink)
+        write_task = self._start_writing(stream.path, sink.producer.id, lambda: source, sink)
         if mode == "immediate":
             return Response(None, 202, NO_STORE)
         await asyncio.shield(write_task)

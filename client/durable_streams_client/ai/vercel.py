@@ -12,7 +12,7 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
-from durable_streams_client.ai.paths import chat_path
+from durable_streams_client.ai.paths import escape_segment
 from durable_streams_client.ai.writer import (
     DEFAULT_ERROR_TEXT,
     DRAIN_TIMEOUT_S,
@@ -106,7 +106,7 @@ class UIMessageStreams(ResponseWriter):
             ValueError: The chat ID is empty.
         """
         # The `-` segment keeps a chat on one shard, so that listing its responses needs no other shard.
-        return f"{chat_path(self._prefix, chat_id, allow_slash=False)}/-/"
+        return f"{self._prefix}/{escape_segment(chat_id)}/-/"
 
     async def ui_message_stream_response(
         self, chat_id: str, source: AsyncIterable[Any], *, mode: Literal["immediate", "await"] = "immediate"
@@ -134,7 +134,7 @@ class UIMessageStreams(ResponseWriter):
         lease = WriterLease(self._lease_duration_s, encode_chunks([_error_chunk(self._format_expiry())]))
         await stream.create(ttl_s=self._ttl_s, lease=lease)
         sink = _UIMessageSink(stream.producer(config=self._producer_config))
-        write_task = self._start_writing(stream.path, source, sink)
+        write_task = self._start_writing(stream.path, name, lambda: source, sink)
         url = self._stream_url(stream.path)
         headers = {**NO_STORE, "Location": url, "Access-Control-Expose-Headers": "Location"}
         if mode == "immediate":

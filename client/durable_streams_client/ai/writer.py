@@ -38,6 +38,9 @@ DEFAULT_ERROR_TEXT = "The response was interrupted. Please try again."
 """The default error text for readers. It is generic because an exception can contain secrets."""
 NO_STORE = {"Cache-Control": "no-store"}
 
+OpenSource = Callable[[], AsyncIterable[Any]]
+"""A function that returns the chunks of a response. If it raises an exception, the response fails."""
+
 
 class ResponseSink(Protocol):
     """The destination of one response, in the protocol of one frontend.
@@ -82,6 +85,8 @@ class ResponseWriter:
         self._lease_duration_s = lease_duration_s
         self._format_error = format_error
         self._tasks: set[asyncio.Task[Offset]] = set()
+        self._stop_events: dict[str, asyncio.Event] = {}
+        """An event for each response in flight, by response ID. It is set when this process stops the response."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -101,7 +106,9 @@ class ResponseWriter:
         """Return the error text that readers see if the lease expires."""
         return self._format_error(LeaseExpiredError("the backend stopped writing the response"))
 
-    def _start_writing(self, path: str, source: AsyncIterable[Any], sink: ResponseSink) -> "asyncio.Task[Offset]":
+    def _start_writing(
+        self, path: str, response_id: str, open_source: OpenSource, sink: ResponseSink
+    ) -> "asyncio.Task[Offset]":
         """Start a task that writes a response to the stream at ``path``.
 
         The task's result is the offset just after the response, or an empty string if another client ended it.
@@ -109,27 +116,37 @@ class ResponseWriter:
 
         def on_done(task: "asyncio.Task[Offset]") -> None:
             self._tasks.discard(task)
+            del self._stop_events[response_id]
             sink.producer.abort()  # If the lease is still held, it now expires and ends the response.
             if not task.cancelled() and (error := task.exception()) is not None:
                 log.error("failed to store model response", exc_info=error, extra={"fields": {"stream": path}})
 
-        task = asyncio.create_task(self._write(path, source, sink), name=f"response {path}")
+        stopped = self._stop_events[response_id] = asyncio.Event()
+        task = asyncio.create_task(self._write(path, open_source, sink, stopped), name=f"response {path}")
         self._tasks.add(task)
         task.add_done_callback(on_done)
         return task
 
-    async def _write(self, path: str, source: AsyncIterable[Any], sink: ResponseSink) -> Offset:
-        copying = asyncio.create_task(_copy(source, sink))
+    def _notify_stopped(self, response_id: str) -> None:
+        """Close the source of a response that was stopped in its stream, if this process writes the response."""
+        if stopped := self._stop_events.get(response_id):
+            stopped.set()
+
+    async def _write(self, path: str, open_source: OpenSource, sink: ResponseSink, stopped: asyncio.Event) -> Offset:
+        copying = asyncio.create_task(_copy(open_source, sink))
         # A stop must end the model call even while the model produces no output.
         producer_stopped = asyncio.create_task(sink.producer.wait_stopped())
+        tasks = (copying, producer_stopped, asyncio.create_task(stopped.wait()))
         try:
-            await asyncio.wait((copying, producer_stopped), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             pass  # The application is shutting down, and the response is marked as stopped below.
         finally:
-            copying.cancel()
-            producer_stopped.cancel()
-            await asyncio.gather(copying, producer_stopped, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        if stopped.is_set():
+            return ""
         try:
             if not producer_stopped.cancelled():
                 raise producer_stopped.result()
@@ -147,8 +164,8 @@ class ResponseWriter:
             raise
 
 
-async def _copy(source: AsyncIterable[Any], sink: ResponseSink) -> None:
-    async with aclosing(cast("Any", iter_chunks(source))) as chunks:
+async def _copy(open_source: OpenSource, sink: ResponseSink) -> None:
+    async with aclosing(cast("Any", iter_chunks(open_source()))) as chunks:
         async for chunk in chunks:
             await sink.append(chunk)
 

@@ -1,0 +1,184 @@
+"""The interface and the common code of the chat backends for all frontends."""
+
+import contextlib
+import functools
+import math
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine
+from http import HTTPStatus
+from typing import Any, ParamSpec, TypedDict
+
+from starlette.responses import PlainTextResponse, Response
+
+from durable_streams_client.ai.chunks import JSON_TYPE, repair_surrogates
+from durable_streams_client.ai.paths import escape_segment, tenant_prefix, unescape_segment
+from durable_streams_client.ai.writer import (
+    DEFAULT_ERROR_TEXT,
+    DRAIN_TIMEOUT_S,
+    FLUSH_INTERVAL_S,
+    LEASE_DURATION_S,
+    NO_STORE,
+    ResponseWriter,
+)
+from durable_streams_client.client import Client
+from durable_streams_client.errors import (
+    DurableStreamError,
+    OverloadedError,
+    StreamExistsError,
+    StreamFullError,
+    TooLargeError,
+)
+from durable_streams_client.streams.stream import Stream
+
+P = ParamSpec("P")
+Generate = Callable[[list[dict[str, Any]]], AsyncIterable[Any]]
+"""A function that takes a chat's messages and returns the chunks of the response."""
+
+MAX_CHAT_ID_BYTES = 256
+MAX_TITLE_CHARACTERS = 100
+WRITE_TIMEOUT_S = 5.0
+"""How long a route retries a write. It outlasts an election, and bounds the wait of a user who is over quota."""
+
+
+class ChatSummary(TypedDict):
+    """An entry of a tenant's chat list."""
+
+    id: str
+    """The chat ID."""
+    title: str
+    """The first 100 characters of the chat's first message."""
+    updated_at_ms: int
+    """The time of the last change, in Unix milliseconds."""
+
+
+class RequestError(ValueError):
+    """A browser's request that is invalid or conflicts with the stored chat. The browser receives the message."""
+
+    def __init__(self, message: str, status: int = HTTPStatus.BAD_REQUEST) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[Any, Any, Response]]:
+    """Decorate a handler, so that the errors that a user can cause become 4xx responses."""
+
+    @functools.wraps(handler)
+    async def handle(*args: P.args, **kwargs: P.kwargs) -> Response:
+        try:
+            return await handler(*args, **kwargs)
+        except RequestError as error:
+            return PlainTextResponse(str(error), error.status, NO_STORE)
+        except (TooLargeError, StreamFullError):
+            return PlainTextResponse("The message or the chat is too large.", 413, NO_STORE)
+        except OverloadedError as error:
+            headers = {**NO_STORE, "Retry-After": str(math.ceil(error.retry_after_s))}
+            return PlainTextResponse("A quota or a rate limit is exhausted.", 429, headers)
+
+    return handle
+
+
+class ChatBackend(ResponseWriter, ABC):
+    """The stored chats of all tenants, for one frontend. Any process of the application can serve any request."""
+
+    _default_prefix: str
+
+    def __init__(
+        self,
+        client: Client,
+        *,
+        prefix: str | None = None,
+        ttl_s: int | None = None,
+        flush_interval_s: float = FLUSH_INTERVAL_S,
+        drain_timeout_s: float = DRAIN_TIMEOUT_S,
+        lease_duration_s: float = LEASE_DURATION_S,
+        format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
+    ) -> None:
+        """Configure how chats are stored.
+
+        Args:
+            client: The client for the cluster.
+            prefix: A chat's stream is ``tenants/TENANT/PREFIX/CHAT_ID``. Defaults to ``chats`` for
+                ``UIMessageStreams``, and to ``sessions`` for ``ChatSessions``.
+            ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
+            flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
+                token and all chunks other than deltas are sent at once. With 0, every delta is.
+            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
+                still running are then stopped.
+            lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
+            format_error: A function that converts an exception to the error text for readers. The default returns a
+                generic message, because exceptions can contain secrets.
+        """
+        super().__init__(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
+        self._client = client
+        self._prefix = prefix or self._default_prefix
+        self._ttl_s = ttl_s
+
+    @abstractmethod
+    async def send_response(self, chat_id: str, body: Any, generate: Generate, *, tenant: str) -> Response:
+        """Store the change in the frontend's request, and write the model's response in the background."""
+
+    @abstractmethod
+    async def history_response(self, chat_id: str, *, tenant: str) -> Response:
+        """Return the initial state of a page."""
+
+    @abstractmethod
+    async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
+        """Return a chat's messages in the frontend's format."""
+
+    @abstractmethod
+    async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
+        """Stop one response, regardless of which process writes it."""
+
+    async def list_chats(self, *, tenant: str) -> list[ChatSummary]:
+        """List a tenant's chats without reading them.
+
+        Args:
+            tenant: The owner of the chats.
+
+        Returns:
+            The chats that have messages, starting with the one that changed last.
+
+        Raises:
+            DurableStreamError: The streams could not be listed.
+        """
+        prefix = f"{tenant_prefix(tenant)}{self._prefix}/"
+        chats = [
+            ChatSummary(
+                id=unescape_segment(segment),
+                title=listed.metadata.get("title", ""),
+                updated_at_ms=listed.last_append_at_ms,
+            )
+            async for listed in self._client.list(prefix)
+            if listed.last_append_at_ms is not None and "/" not in (segment := listed.path.removeprefix(prefix))
+        ]
+        return sorted(chats, key=lambda chat: chat["updated_at_ms"], reverse=True)
+
+    def stream_path(self, chat_id: str, *, tenant: str) -> str:
+        """Return the path of a chat's stream, without percent-encoding.
+
+        Args:
+            chat_id: The chat ID.
+            tenant: The owner of the chat.
+
+        Returns:
+            ``tenants/TENANT/PREFIX/CHAT_ID``. An ID that is not one valid path segment, such as ``a/b``, is escaped.
+
+        Raises:
+            ValueError: The tenant is empty, or the chat ID is not a string of 1 to 256 bytes.
+        """
+        if not (isinstance(chat_id, str) and 0 < len(chat_id.encode(errors="surrogatepass")) <= MAX_CHAT_ID_BYTES):
+            raise RequestError(f"the chat ID must be a string of 1 to {MAX_CHAT_ID_BYTES} bytes")
+        return f"{tenant_prefix(tenant)}{self._prefix}/{escape_segment(chat_id)}"
+
+    def _chat_stream(self, chat_id: str, tenant: str) -> Stream:
+        return self._client.stream(self.stream_path(chat_id, tenant=tenant), content_type=JSON_TYPE)
+
+    async def _create_chat(self, stream: Stream) -> None:
+        with contextlib.suppress(StreamExistsError):  # Another client created it with a different TTL.
+            await stream.create(ttl_s=self._ttl_s, timeout_s=WRITE_TIMEOUT_S)
+
+    async def _set_title(self, stream: Stream, text: str) -> None:
+        """Store the text of a chat's first message for ``list_chats``."""
+        title = repair_surrogates(text[:MAX_TITLE_CHARACTERS])
+        with contextlib.suppress(DurableStreamError):  # The message is stored, so its request must not fail.
+            await stream.replace_metadata({"title": title}, timeout_s=WRITE_TIMEOUT_S)
