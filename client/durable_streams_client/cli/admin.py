@@ -49,7 +49,8 @@ becomes a voter five seconds after it has caught up. It replaces an unreachable 
 """
 _USAGE = """\
 Show the number of streams and stored bytes per owner, largest first. Only streams created while the nodes had an
-auth-file have an owner. The limits in that file (streams, stored-bytes) apply to these numbers.
+auth-file have an owner. The limits in that file (streams, stored-bytes) apply to these numbers. If the file has a
+[tenants] table, streams under tenants/NAME/ have the owner "tenant NAME".
 """
 _PROMOTE = "Promote a learner that has caught up to voter. This is automatic unless it was added with --learner."
 _REMOVE = """\

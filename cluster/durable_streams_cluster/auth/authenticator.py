@@ -71,6 +71,10 @@ class Authenticator:
         """Whether the policy sets any quota on streams or stored bytes."""
         return self._policy.has_owner_quotas
 
+    def find_tenant(self, path: str) -> str | None:
+        """Return the owner name of the tenant that owns a new stream at ``path``, or None if its creator owns it."""
+        return self._policy.find_tenant(path)
+
     def limits_for(self, owner: str) -> PrincipalLimits:
         """Return the limits that apply to the owner of a stream."""
         return self._policy.limits_for(owner)

@@ -26,6 +26,10 @@ Example::
 
     [limits]                        # Per-principal defaults, for entries without their own limits.
     requests-per-second = 1000
+
+    [tenants]                       # Streams under tenants/NAME/ belong to the tenant NAME.
+    stored-bytes = "1GiB"           # The quota of each tenant.
+    overrides.acme = { stored-bytes = "50GiB" }
 """
 
 import re
@@ -62,9 +66,14 @@ BUILTIN_ISSUER = "durable-streams"
 SUBJECT_PLACEHOLDER = "{sub}"
 DOT_SEGMENTS = frozenset((".", ".."))
 """Subjects that an identity provider may allow, but that would mean path traversal in a scope."""
-RESERVED_ROOT_SEGMENTS = frozenset((RESERVED_PREFIX.strip("/"), "yjs"))
+RESERVED_ROOT_SEGMENTS = frozenset((RESERVED_PREFIX.strip("/"), "yjs", "tenants"))
 """Subjects that are forbidden as the first path segment. Full access to ``__ds/`` makes a principal a gateway."""
 MAX_SIGNING_KEYS = 16
+TENANT = "tenant"
+"""The first word of a tenant's owner name. No principal's name starts with this word."""
+
+# The second form is a document of the Yjs service "tenants".
+_TENANT_PATH = re.compile(f"(?:tenants|{RESERVED_PREFIX}yjs/tenants)/([^/]+)/")
 
 # The decoder quotes keys and values in its errors. One that is long enough may be a secret in the wrong place.
 _POSSIBLE_SECRET = re.compile(r"""(?<=unknown field )`.{32,}?`(?= - at |$)|['"].{32,}['"]""", re.DOTALL)
@@ -78,12 +87,19 @@ class _Table(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Base class of the file's TOML tables."""
 
 
-class _Limits(_Table, frozen=True, kw_only=True):
+class _Quota(_Table, frozen=True, kw_only=True):
+    streams: _Count | None = None
+    stored_bytes: str | _Count | None = None
+
+
+class _Limits(_Quota, frozen=True, kw_only=True):
     requests_per_second: _Rate | None = None
     append_bytes_per_second: str | _Count | None = None
     live_reads: _Count | None = None
-    streams: _Count | None = None
-    stored_bytes: str | _Count | None = None
+
+
+class _Tenants(_Quota, frozen=True, kw_only=True):
+    overrides: dict[Annotated[str, Meta(pattern="^[^/]+$")], _Quota] = msgspec.field(default_factory=dict)
 
 
 class _Signing(_Table, frozen=True, kw_only=True):
@@ -122,6 +138,7 @@ class _File(_Table, frozen=True, kw_only=True):
     issuer: tuple[_Issuer, ...] = ()
     certificate: tuple[_Certificate, ...] = ()
     limits: _Limits = _Limits()
+    tenants: _Tenants | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +197,8 @@ class Policy:
     anonymous: PolicyEntry | None
     default_limits: PrincipalLimits
     """The limits of entries that define none."""
+    tenant_quotas: Mapping[str, PrincipalLimits]
+    """The quotas of tenants by owner name, with their default under ``TENANT``. Empty without ``[tenants]``."""
 
     @property
     def signing_key(self) -> str | None:
@@ -197,18 +216,23 @@ class Policy:
 
     @cached_property
     def _limits_by_name(self) -> Mapping[str, PrincipalLimits]:
-        """Limits by principal name or, for JWT principals, by issuer name (the first word of the principal name)."""
+        """Limits by owner name. Those of JWT principals, and the default of tenants, are under its first word."""
         static = {entry.name: entry.limits for entry in self.entries.values()}
         issuers = {name: entry.limits for name, entry in self.issuers.items()}
-        return static | issuers
+        return {**static, **issuers, **self.tenant_quotas}
 
     @cached_property
     def has_owner_quotas(self) -> bool:
         """Whether any entry has a storage quota."""
         return any(limits.has_owner_quota for limits in (self.default_limits, *self._limits_by_name.values()))
 
+    def find_tenant(self, path: str) -> str | None:
+        """Return the owner name of the tenant that owns a new stream at ``path``, or None if its creator owns it."""
+        match = _TENANT_PATH.match(path) if self.tenant_quotas else None
+        return f"{TENANT} {match[1]}" if match else None
+
     def limits_for(self, owner: str) -> PrincipalLimits:
-        """Return the limits of a stream owner (``Principal.owner``), or the defaults if its entry was removed."""
+        """Return the limits of a stream owner, or the defaults if its entry was removed."""
         return (
             self._limits_by_name.get(owner) or self._limits_by_name.get(owner.partition(" ")[0]) or self.default_limits
         )
@@ -253,6 +277,7 @@ def parse(text: str) -> Policy:
         ),
         make_entry(ANONYMOUS, file.anonymous) if file.anonymous is not None else None,
         default_limits,
+        _parse_tenants(file.tenants, default_limits) if file.tenants is not None else {},
     )
 
 
@@ -265,8 +290,10 @@ def _unique_dict(table_name: str, pairs: list[tuple[Key, Value]]) -> dict[Key, V
 
 def _parse_issuer(table: _Issuer, default_limits: PrincipalLimits) -> Issuer:
     context = f"issuer {table.issuer!r}"
-    if table.issuer in ("token", "certificate", ANONYMOUS) or len(table.issuer.split()) != 1:
-        raise ValueError(f"{context}: name must be a URL or a single word other than token, certificate and anonymous")
+    if table.issuer in ("token", "certificate", TENANT, ANONYMOUS) or len(table.issuer.split()) != 1:
+        raise ValueError(
+            f"{context}: name must be a URL or a single word other than token, certificate, tenant and anonymous"
+        )
     if (table.jwks is None) is (table.secret is None):
         raise ValueError(f"{context}: set exactly one of jwks (a URL or file with public keys) and secret")
     if table.jwks is not None and table.algorithms is None:
@@ -325,6 +352,16 @@ def _parse_limits(table: _Limits) -> PrincipalLimits:
         streams=table.streams,
         stored_bytes=_to_bytes(table.stored_bytes),
     )
+
+
+def _parse_tenants(table: _Tenants, default_limits: PrincipalLimits) -> dict[str, PrincipalLimits]:
+    # An omitted value is inherited, so that adding [tenants] or an override never removes a quota by accident.
+    def inherit(quota: _Quota, parent: PrincipalLimits) -> PrincipalLimits:
+        stored_bytes = _to_bytes(quota.stored_bytes or parent.stored_bytes)
+        return PrincipalLimits(streams=quota.streams or parent.streams, stored_bytes=stored_bytes)
+
+    default = inherit(table, default_limits)
+    return {TENANT: default} | {f"{TENANT} {name}": inherit(quota, default) for name, quota in table.overrides.items()}
 
 
 def _to_bytes(value: str | int | None) -> int | None:

@@ -47,6 +47,11 @@ _AUTH_TEMPLATE = """\
 # node has the file. Remove the old key after the last token that it signed has expired.
 keys = ["{key}"]
 
+[tenants]
+# A stream under tenants/NAME/ counts against the quota of the tenant NAME, instead of that of its creator.
+# streams = 10000
+# stored-bytes = "1GiB"
+
 # Scopes for requests without a token:
 # [anonymous]
 # allow = ["read:public/"]

@@ -260,6 +260,8 @@ class LocalStreamService:
 
     def _apply_quota(self, command: WriteCommand, size: int) -> WriteFuture:
         authenticator = self._authenticator
+        if type(command) is Create and authenticator is not None:
+            command = replace(command, owner=authenticator.find_tenant(command.path) or command.owner)
         try:
             # Writes may still be deferred after a reload of the auth file has removed the last quota.
             if authenticator is None or not (authenticator.has_owner_quotas or self._quota_gate.deferred.last_by_path):

@@ -1,8 +1,8 @@
 """Lookup and early enforcement of per-owner quotas on the number of streams and on stored bytes.
 
-The owner of a stream is the principal that created it. The auth file sets the quotas of each owner. The node that
-receives a write attaches the quota to the command, and the state machine enforces it (``streams.usage``).
-``QuotaGate`` only saves the cost of replicating a write that the state machine would refuse.
+The owner of a stream is the tenant that its path names, or else the principal that created it. The auth file sets the
+quotas of each owner. The node that receives a write attaches the quota to the command, and the state machine enforces
+it (``streams.usage``). ``QuotaGate`` only saves the cost of replicating a write that the state machine would refuse.
 """
 
 from collections import Counter

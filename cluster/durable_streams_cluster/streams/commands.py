@@ -102,7 +102,7 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     max_bytes: int | None = None
     """The prefix policy's limit on the stream's size."""
     owner: str | None = None
-    """The principal to charge for the stream. An existing stream keeps its owner."""
+    """The principal or tenant to charge for the stream. An existing stream keeps its owner."""
     resolved_fork: ResolvedFork | None = None
     """The position of ``fork``, if the proposing node resolved it."""
     quota: Quota | None = None

@@ -295,7 +295,7 @@ class OwnerUsage(_message.Message):
     STREAMS_FIELD_NUMBER: _builtins.int
     STORED_BYTES_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
-    """The name of an entry in the auth file, such as `token billing`, or a token's issuer and subject."""
+    """The name of an entry in the auth file, such as `token billing`, a token's issuer and subject, or `tenant NAME`."""
     streams: _builtins.int
     """The number of streams."""
     stored_bytes: _builtins.int

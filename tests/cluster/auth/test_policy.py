@@ -73,6 +73,9 @@ ISSUER_TABLE = '[[issuer]]\nissuer = "i"\naudience = "a"\nallow = ["read:*"]\n'
     ("text", "message"),
     [
         ("[", "Invalid"),
+        ("[tenants]\nlive-reads = 1", "unknown field `live-reads`"),
+        ('[tenants.overrides]\n"tenants/a/" = {}', "tenants.overrides"),
+        (ISSUER_TABLE.replace('"i"', '"tenant"'), "single word other than"),
         ("tokens = 1", "unknown field `tokens`"),
         (TOKEN_TABLE + 'allow = ["write:a"]', "a: invalid scope 'write:a': unknown operation 'write'"),
         (TOKEN_TABLE + "allow = []\n" + TOKEN_TABLE + "allow = []", "duplicate [[token]] entries"),
@@ -121,6 +124,6 @@ def test_rejects_reserved_subjects() -> None:
     """A subject of ``__ds`` would get full access to ``__ds/``, which makes a principal a gateway."""
     issuer = parse(f'{ISSUER_TABLE}secret = "{SIGNING_KEY}"'.replace("read:*", "all:{sub}/")).issuers["i"]
     assert issuer.scopes_for("ada", ()).allows("append", "ada/notes")
-    for subject in ("__ds", "yjs", "..", "", "a/b"):
+    for subject in ("__ds", "yjs", "tenants", "..", "", "a/b"):
         with pytest.raises(ValueError, match="is not a valid path segment"):
             issuer.scopes_for(subject, ())

@@ -14,6 +14,7 @@ from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.features.yjs.paths import Document
 from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Delete, Producer
@@ -256,3 +257,37 @@ async def test_quota_freed_before_read_barrier_admits_writes_in_order() -> None:
         for write in writes:
             await write
     assert await content(world, "s") == b"too large!"
+
+
+@pytest.mark.loop("asyncio")
+async def test_charges_streams_and_forks_to_the_tenant_in_their_path() -> None:
+    policy = QUOTA_POLICY + "[tenants]\nstreams = 1\noverrides.big = { streams = 3 }"
+    async with grpc_node(authenticator=make_authenticator(policy)) as server:
+        backend, gateway = auth_metadata(), auth_metadata("all:* all:__ds/", "gateway")
+        for path in ("tenants/me/a", "tenants/big/a", "tenants/big/b"):
+            await server.stub.Create(create_request(path, body=b"123"), metadata=backend)
+        await server.stub.Create(create_request("tenants/big/c", fork={"source": "tenants/me/a"}), metadata=backend)
+        for creator in (backend, gateway):
+            assert "1 of 1" in await quota_error(server.stub.Create(create_request("tenants/me/b"), metadata=creator))
+        call = server.stub.Append(append_request("tenants/big/a", b"45"), metadata=backend)
+        assert "9 of 10 bytes" in await quota_error(call)
+        assert usage_of(server, "tenant me") == OwnerUsage(1, 3)
+        assert usage_of(server) == OwnerUsage(0, 0)
+
+
+@pytest.mark.parametrize(
+    ("table", "path", "owner"),
+    [
+        ("", "tenants/a/s", OWNER),
+        ("[tenants]", "tenants/a/b/s", "tenant a"),
+        ("[tenants]", f"tenants/{OWNER}/s", f"tenant {OWNER}"),
+        ("[tenants]", Document("tenants", "a/notes").log_path, "tenant a"),
+        ("[tenants]", "tenants/a", OWNER),
+        ("[tenants]", "mine/tenants/a/s", OWNER),
+        ("[tenants]", Document("mine", "tenants/a/notes").log_path, OWNER),
+    ],
+)
+async def test_records_tenant_even_without_quotas(table: str, path: str, owner: str) -> None:
+    world = await start_node()
+    await quota_service(world, f"{POLICY}\n{table}").submit(replace(create(path), owner=OWNER))
+    assert world.driver.group.view.list_usage("", 10) == [(owner, OwnerUsage(1, 0))]
