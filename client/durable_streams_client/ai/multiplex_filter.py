@@ -19,6 +19,8 @@ FORWARDED_PARAMS = (
     "paged",
     "data_encoding",
     "lastEventId",
+    "view",
+    "key",  # The server rejects this filter. Dropping it would pass off unfiltered data as filtered.
 )
 MAX_ENTRIES = {"streams": 10_000, "prefixes": 100}
 """The server's limits. They also bound the number of authorization checks before the request is forwarded."""
@@ -31,8 +33,8 @@ _DENIAL = b'{"status":403,"code":"forbidden","message":"not authorized to read t
 
 
 def is_valid_path(path: str) -> bool:
-    """Return whether a path has no empty or dot segment, with which it could bypass the authorization check."""
-    return {"", ".", ".."}.isdisjoint(path.split("/"))
+    """Return whether a path names a stream. An empty or dot segment could bypass the authorization check."""
+    return {"", ".", ".."}.isdisjoint(path.split("/")) and not path.startswith("__ds/")
 
 
 class MultiplexFilter:
@@ -46,6 +48,8 @@ class MultiplexFilter:
 
     def __init__(self, allow: Callable[[str], Awaitable[bool]]) -> None:
         self._allow = allow
+        self._named_paths: set[str] = set()
+        """The allowed streams and prefixes of the request."""
         self._decisions: dict[str, bool] = {}
         """Whether each stream under a prefix is allowed, by its URL."""
         self.denials: list[bytes] = []
@@ -59,13 +63,18 @@ class MultiplexFilter:
                 path = unquote(encoded_path)
                 # A prefix may end anywhere in a path.
                 if is_valid_path(path if kind == "streams" else f"{path}x") and await self._allow(path):
+                    self._named_paths.add(path)
                     # Encode the URL again, so that the server reads exactly the path that was checked.
                     names = FORWARDED_PARAMS if kind == "streams" else ("data_encoding",)
-                    query = urlencode([pair for pair in parse_qsl(query) if pair[0] in names])
+                    query = urlencode([pair for pair in parse_qsl(query, keep_blank_values=True) if pair[0] in names])
                     allowed.setdefault(kind, []).append(entry | {"url": f"{quote(path)}?{query}".removesuffix("?")})
                 else:
                     self.denials.append(b"event: error\ndata:%b\nid:%b\n\n" % (_DENIAL, entry["id"].encode()))
         return json.dumps(allowed, separators=(",", ":")).encode() if allowed else b""
+
+    def list_allowed_paths(self) -> list[str]:
+        """Return the streams and prefixes whose events the client may receive at present."""
+        return [*self._named_paths, *(unquote(url) for url, is_allowed in self._decisions.items() if is_allowed)]
 
     async def allows_event(self, raw_event: bytes) -> bool:
         """Return whether the client may receive an event of the response."""

@@ -1,27 +1,38 @@
 """A read-only reverse proxy for browsers that cannot reach the cluster or may read only some streams."""
 
+import asyncio
 import contextlib
 import inspect
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import httpx
-from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response, StreamingResponse
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import PlainTextResponse, Response
 from starlette.types import Receive, Scope, Send
 
+from durable_streams_client._internal.encoding import resolve_token, validate_token
 from durable_streams_client.ai.multiplex_filter import FORWARDED_PARAMS, MultiplexFilter, decode_request, is_valid_path
+from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.http.sse import split_events
 from durable_streams_client.transport.tls import Tls
+from durable_streams_client.types import Token
+
+log = logging.getLogger(__name__)
 
 Authorizer = Callable[[Request, str], bool | Awaitable[bool]]
 
-FORWARDED_HEADERS = ("accept", "cache-control", "if-none-match", "last-event-id")
+FORWARDED_HEADERS = ("accept", "accept-encoding", "cache-control", "if-match", "if-none-match", "last-event-id")
 """The cluster recognizes an ``EventSource`` by Accept and Cache-Control, or by Last-Event-ID."""
-DROPPED_HEADERS = frozenset(
-    ("connection", "content-encoding", "content-length", "date", "keep-alive", "transfer-encoding")
-)
+DROPPED_HEADERS = (b"connection", b"date", b"keep-alive", b"server", b"set-cookie", b"transfer-encoding")
+CROSS_ORIGIN_HEADERS = (b"access-control-allow-origin", b"cross-origin-resource-policy")
+"""These are dropped too. A cookie may authorize the read, so the application decides which origins have access."""
+RECHECK_INTERVAL_S = 2.0
+RECHECK_TIMEOUT_S = 2.5
+"""The timeout of a repeated call to ``allow``. With the interval, it bounds how long a read outlasts a logout."""
 MAX_BODY_BYTES = 4 * 1024 * 1024
 """The maximum size of a multiplexed request, as on the server."""
 READ_TIMEOUT_S = 90.0
@@ -33,10 +44,11 @@ class ReadProxy:
 
     ::
 
-        app.mount("/streams", ReadProxy("http://127.0.0.1:4437", allow))
+        app.mount("/streams", ReadProxy("http://127.0.0.1:4437", allow, token=mint_token))
 
         async def allow(request: Request, path: str) -> bool:
-            return path.startswith(f"chats/{request.session['chat']}/")
+            user = await find_user(request.cookies.get("session"))
+            return user is not None and path.startswith(tenant_prefix(user))
 
     ``GET /streams/PATH`` returns the cluster's response to ``GET /v1/stream/PATH``. SSE events and long catch-up
     responses are forwarded as they arrive.
@@ -44,6 +56,9 @@ class ReadProxy:
     ``POST /streams/?live=sse`` is a multiplexed read. ``allow`` is called for each stream and each prefix that it
     names, and a denied one gets an ``error`` event with status 403. It is also called for each stream under an allowed
     prefix. The browser receives no event of such a stream if it is denied, not even its name.
+
+    While a response is open, ``allow`` is called again every two seconds for each of its paths, with the original
+    request. The response ends if a call returns False, raises an exception or takes more than 2.5 seconds.
     """
 
     def __init__(
@@ -51,6 +66,7 @@ class ReadProxy:
         urls: str | Sequence[str],
         allow: Authorizer,
         *,
+        token: Token | None = None,
         headers: Mapping[str, str] | None = None,
         tls: Tls | None = None,
     ) -> None:
@@ -60,14 +76,18 @@ class ReadProxy:
             urls: The ``http://HOST:PORT`` of one or more nodes or gateways. If one is unreachable, the next is tried.
             allow: A function or coroutine function that receives the request and the stream path or prefix, and
                 returns whether the read is authorized. Unauthorized requests get 403.
-            headers: Extra headers for every request to the cluster, such as ``Authorization``.
+            token: The proxy's bearer token, or a function that returns one. The function is called before each request
+                to the cluster, so that it can refresh an expiring token. It must not block.
+            headers: Extra headers for every request to the cluster.
             tls: The CA and client certificate. If None, ``https://`` URLs use the system's CAs.
 
         Raises:
+            ValueError: The token is invalid.
             OSError: A TLS file cannot be read.
         """
         self._urls = [url.rstrip("/") for url in ([urls] if isinstance(urls, str) else urls)]
         self._allow = allow
+        self._token = validate_token(token) if isinstance(token, str) else token
         self._headers = dict(headers or {})
         self._verify = tls.for_http() if tls is not None else True
         self._client: httpx.AsyncClient | None = None
@@ -76,7 +96,9 @@ class ReadProxy:
         """Serve one request (ASGI 3)."""
         if scope["type"] != "http":
             return
-        await (await self._handle(Request(scope, receive)))(scope, receive, send)
+        with contextlib.suppress(ClientDisconnect):
+            if response := await self._handle(Request(scope, receive), send):
+                await response(scope, receive, send)
 
     async def aclose(self) -> None:
         """Close all connections to the cluster."""
@@ -84,31 +106,28 @@ class ReadProxy:
             await self._client.aclose()
             self._client = None
 
-    async def _handle(self, request: Request) -> Response:
+    async def _handle(self, request: Request, send: Send) -> Response | None:
+        """Relay the cluster's response through ``send``, or return the proxy's own response."""
         root: str = request.scope.get("root_path", "")
         path = request.scope["path"].removeprefix(root).lstrip("/")
         if request.method == "POST" and not path and request.query_params.get("live") == "sse":
-            return await self._handle_multiplexed(request)
+            return await self._handle_multiplexed(request, send)
         if request.method not in ("GET", "HEAD"):
             return PlainTextResponse("this endpoint is read-only: use GET or HEAD", 405, {"Allow": "GET, HEAD"})
         if not is_valid_path(path):
             return PlainTextResponse("invalid stream path", 404)
         if not await self._is_allowed(request, path):
-            return PlainTextResponse("not authorized to read this stream", 403)
-        headers = {name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers}
+            return _forbidden()
+        headers = {name: value for name, value in request.headers.items() if _is_forwarded(name)}
         if not all(value.isascii() for value in headers.values()):
-            return PlainTextResponse(f"these headers must be ASCII: {', '.join(FORWARDED_HEADERS)}", 400)
-        params = {name: value for name, value in request.query_params.items() if name in FORWARDED_PARAMS}
-        forward = _forward_events if params.get("live") == "sse" else _forward_body
-        try:
-            response = await self._send_with_failover(request.method, quote(path), params, headers)
-        except httpx.TransportError as error:
-            if _is_event_source(request):  # It would never reconnect after an error status.
-                return Response(b"retry:1000\n", 200, {"cache-control": "no-store"}, "text/event-stream")
-            return _unreachable(error)
-        return _relay(response, forward)
+            return PlainTextResponse(f"these headers must be ASCII: {', '.join(headers)}", 400)
+        if request.query_params.get("live") == "sse":
+            headers.pop("accept-encoding", None)  # The proxy must be able to parse the events.
+        query = urlencode([pair for pair in request.query_params.multi_items() if pair[0] in FORWARDED_PARAMS])
+        fetch = partial(self._fetch, request.method, f"{quote(path)}?{query}", headers)
+        return await self._run_while_allowed(request, _Relay(fetch, send), lambda: [path])
 
-    async def _handle_multiplexed(self, request: Request) -> Response:
+    async def _handle_multiplexed(self, request: Request, send: Send) -> Response | None:
         body = bytearray()
         async for chunk in request.stream():
             body += chunk
@@ -121,27 +140,53 @@ class ReadProxy:
         streams = MultiplexFilter(partial(self._is_allowed, request))
         if not (content := await streams.filter_request(entries)):
             return Response(b"".join(streams.denials), 200, {"cache-control": "no-store"}, "text/event-stream")
-        headers = {"content-type": "application/json"}
+        fetch = partial(self._fetch, "POST", "?live=sse", {"content-type": "application/json"}, content)
+        return await self._run_while_allowed(request, _Relay(fetch, send, streams), streams.list_allowed_paths)
+
+    async def _run_while_allowed(
+        self, request: Request, relay: "_Relay", list_paths: Callable[[], list[str]]
+    ) -> Response | None:
+        """Run the relay until it finishes, the browser disconnects or one of the paths is denied."""
+        relaying = asyncio.create_task(relay.run(request))
+        denial = asyncio.create_task(self._wait_for_denial(request, list_paths))
+        tasks = (relaying, denial, asyncio.create_task(_wait_for_disconnect(request)))
         try:
-            response = await self._send_with_failover("POST", "", {"live": "sse"}, headers, content)
-        except httpx.TransportError as error:
-            return _unreachable(error)
-        return _relay(response, partial(_forward_events, streams=streams))
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        if relaying in done:
+            if error_response := relaying.result():
+                return error_response
+            await relay.finish()
+        elif denial in done:
+            denial.result()
+            return await relay.interrupt()
+        return None
+
+    async def _wait_for_denial(self, request: Request, list_paths: Callable[[], list[str]]) -> None:
+        with contextlib.suppress(HTTPException):  # Applications commonly raise it if the user is not logged in.
+            while True:
+                await asyncio.sleep(RECHECK_INTERVAL_S)
+                for path in list_paths():
+                    async with asyncio.timeout(RECHECK_TIMEOUT_S):
+                        if not await self._is_allowed(request, path):
+                            return
+                    await asyncio.sleep(0)  # There may be thousands of paths.
 
     async def _is_allowed(self, request: Request, path: str) -> bool:
         allowed = self._allow(request, path)
         return await allowed if inspect.isawaitable(allowed) else allowed
 
-    async def _send_with_failover(
-        self, method: str, path: str, params: Mapping[str, str], headers: Mapping[str, str], body: bytes = b""
-    ) -> httpx.Response:
-        """Try each node in order, starting with the one that responded last.
+    async def _fetch(self, method: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> httpx.Response:
+        """Try each node in order, starting with the last one that was available.
 
         Returns:
-            The response. Its body has been read, unless its length is unknown.
+            The response, which the caller must close. Its body is buffered, unless its length is unknown.
 
         Raises:
-            httpx.TransportError: No node responded.
+            UnavailableError: No node responded, or the proxy has no valid token.
         """
         client = self._client = self._client or httpx.AsyncClient(
             verify=self._verify,
@@ -149,36 +194,110 @@ class ReadProxy:
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=100),
         )
         headers = {**self._headers, "accept-encoding": "identity", **headers}
-
-        async def send(url: str) -> httpx.Response:
-            url += f"/v1/stream/{path}"
-            request = client.build_request(method, url, params=params, headers=headers, content=body)
-            response = await client.send(request, stream=True)
-            if "content-length" in response.headers or response.status_code != 200 or method == "HEAD":
-                await response.aread()
+        if self._token is not None:
+            headers["authorization"] = f"Bearer {resolve_token(self._token)}"
+        reason = "no URL is configured"
+        for url in list(self._urls):  # Take a snapshot, because concurrent requests reorder the list.
+            request = client.build_request(method, f"{url}/v1/stream/{target}", headers=headers, content=body)
+            try:
+                response = await _buffer_page(await client.send(request, stream=True))
+            except httpx.TransportError as error:
+                reason = repr(error)
+                self._demote(url)
+                continue
+            if response.status_code == 401:  # The browser would take this status for the end of its own session.
+                detail = (await response.aread()).decode(errors="replace")
+                raise UnavailableError(f"the cluster rejected the proxy's credentials; check its token: {detail}")
+            if response.status_code == 503:  # The node may be partitioned from the others.
+                self._demote(url)
             return response
+        raise UnavailableError(f"the cluster is unreachable: {reason}")
 
-        *others, last = self._urls  # Take a snapshot, because concurrent requests reorder the list.
-        for url in others:
-            with contextlib.suppress(httpx.TransportError):
-                return await send(url)
-            if self._urls[0] == url:
-                self._urls.append(self._urls.pop(0))
-        return await send(last)
+    def _demote(self, url: str) -> None:
+        if self._urls[0] == url:
+            self._urls.append(self._urls.pop(0))
 
 
-def _unreachable(error: httpx.TransportError) -> Response:
-    return PlainTextResponse(f"the cluster is unreachable: {error}", 503, {"Retry-After": "1"})
+class _Relay:
+    """The transfer of one response from the cluster to the browser."""
+
+    def __init__(
+        self, fetch: Callable[[], Awaitable[httpx.Response]], send: Send, streams: MultiplexFilter | None = None
+    ) -> None:
+        self._fetch = fetch
+        self._send = send
+        self._streams = streams
+        self._has_started = False
+        self._is_sse = False
+
+    async def run(self, request: Request) -> Response | None:
+        """Send the headers and the data, or return an error response if the cluster is unavailable.
+
+        Raises:
+            httpx.TransportError: The node failed during a catch-up read. The ASGI server then breaks the connection.
+        """
+        try:
+            response = await self._fetch()
+        except UnavailableError:
+            log.warning("cannot forward a read", exc_info=True)
+            if _is_event_source(request):  # It would never reconnect after an error status.
+                return Response(b"retry:1000\n", 200, {"cache-control": "no-store"}, "text/event-stream")
+            return PlainTextResponse("cannot read from the cluster; see the backend's log", 503, {"Retry-After": "1"})
+        async with contextlib.aclosing(response):
+            status, headers = response.status_code, _relayed_headers(response)
+            is_streamed = status == 200 and "content-length" not in response.headers
+            self._has_started, self._is_sse = True, is_streamed and request.query_params.get("live") == "sse"
+            await self._send({"type": "http.response.start", "status": status, "headers": headers})
+            async for chunk in _forward_events(response, self._streams) if self._is_sse else response.aiter_raw():
+                await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
+        return None
+
+    async def finish(self) -> None:
+        """End the response normally."""
+        await self._send({"type": "http.response.body", "body": b""})
+
+    async def interrupt(self) -> Response | None:
+        """End a read that is no longer authorized. An SSE client gets its 403 when it reconnects."""
+        if not self._has_started:
+            return _forbidden()
+        if not self._is_sse:  # A normal end would make the truncated body look complete.
+            raise PermissionError("aborting the response: the read is no longer authorized")
+        await self.finish()
+        return None
 
 
-def _relay(response: httpx.Response, forward: Callable[[httpx.Response], AsyncIterator[bytes]]) -> Response:
-    """Return the cluster's response. ``forward`` streams its body, unless that has been read already."""
-    # Every read must be authorized here, so intermediaries must not cache the response.
-    headers = {name: value for name, value in response.headers.items() if name not in DROPPED_HEADERS}
-    headers |= {"cache-control": "no-store", "x-accel-buffering": "no"}
-    if response.is_closed:
-        return Response(response.content, response.status_code, headers)
-    return StreamingResponse(forward(response), response.status_code, headers)
+def _is_forwarded(header: str) -> bool:
+    return header in FORWARDED_HEADERS or header.startswith("stream-")
+
+
+def _forbidden() -> Response:
+    return PlainTextResponse("not authorized to read this stream", 403)
+
+
+async def _wait_for_disconnect(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
+
+
+async def _buffer_page(response: httpx.Response) -> httpx.Response:
+    """Receive a body of known length without decompressing it, so that a failure can be retried on another node."""
+    if "content-length" not in response.headers:
+        return response
+    async with contextlib.aclosing(response):
+        body = b"".join([chunk async for chunk in response.aiter_raw()])
+    return httpx.Response(response.status_code, headers=response.headers, stream=httpx.ByteStream(body))
+
+
+def _relayed_headers(response: httpx.Response) -> list[tuple[bytes, bytes]]:
+    headers = response.headers.copy()
+    # Every read must be authorized here, so nothing may cache the response. Without no-transform, an intermediary that
+    # compresses would hold events back.
+    headers["cache-control"] = (
+        "no-store, no-transform" if "no-transform" in headers.get("cache-control", "") else "no-store"
+    )
+    headers["x-accel-buffering"] = "no"
+    dropped = DROPPED_HEADERS + CROSS_ORIGIN_HEADERS
+    return [(name.lower(), value) for name, value in headers.raw if name.lower() not in dropped]
 
 
 def _is_event_source(request: Request) -> bool:
@@ -189,28 +308,15 @@ def _is_event_source(request: Request) -> bool:
     return request.query_params.get("live") == "sse" and (is_browser or is_resuming)
 
 
-async def _forward_body(response: httpx.Response) -> AsyncIterator[bytes]:
-    """Forward a body. If the node fails, raise, so that the server breaks the connection instead of ending the body."""
-    try:
-        async for chunk in response.aiter_bytes():
-            yield chunk
-    finally:
-        await response.aclose()
-
-
-async def _forward_events(response: httpx.Response, streams: MultiplexFilter | None = None) -> AsyncIterator[bytes]:
+async def _forward_events(response: httpx.Response, streams: MultiplexFilter | None) -> AsyncIterator[bytes]:
     """Forward SSE events, holding back each data event until the control event with its offset has arrived.
 
     If the node fails, the response ends normally, as if its lifetime had expired. The browser then reconnects with the
     last offset that it received, and reads the data that was held back.
     """
-    try:
+    with contextlib.suppress(httpx.TransportError):
         if streams is not None:
             yield b"".join(streams.denials)
         async for events in split_events(response.aiter_raw()):
             allowed = [event for event in events if streams is None or await streams.allows_event(event)]
             yield b"".join(allowed)
-    except httpx.TransportError:
-        pass
-    finally:
-        await response.aclose()

@@ -56,7 +56,7 @@ async def test_denies_named_streams_and_forwards_the_others() -> None:
     escapes = ["mine/../theirs", "mine/%2e%2E/theirs", "mine%2F..%2Ftheirs", "../stream/theirs", "/v1/stream/theirs"]
     denied = ["theirs", "http://localhost/v1/stream/mine/a%20b", *escapes]
     streams = [
-        {"url": "mine/a%20b?view=state&data_encoding=base64", "id": "allowed"},
+        {"url": "mine/a%20b?access_token=x&data_encoding=base64", "id": "allowed"},
         {"url": "mine/%252e%252e/theirs", "id": "literal"},
         {"url": "mine/secret", "id": "mine/a%20b"},
         *({"url": url} for url in denied),

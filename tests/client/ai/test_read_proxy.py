@@ -1,14 +1,19 @@
 """Authorization, forwarding and failover of ``ReadProxy``."""
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing
+from typing import Any
 
 import httpx
 import pytest
-from fastapi import FastAPI
+from fastapi import FastAPI, HTTPException
 from starlette.requests import Request
 
 from durable_streams_client.ai import ReadProxy
+from durable_streams_client.transport.http.asgi import create_asgi_client
+from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import browser_for, chat_client
 from tests.support.server_process import Server, running_server
 
@@ -62,7 +67,7 @@ async def test_forwards_only_authorized_reads(server: Server) -> None:
 async def test_rejects_path_traversal() -> None:
     proxy = ReadProxy("http://127.0.0.1:1", lambda _, path: path.startswith("mine/"))
     async with browser_for(make_app(proxy)) as browser:
-        for path in ("mine/%2e%2e/theirs", "mine/%2E/x", "mine//x", "mine/", ""):
+        for path in ("mine/%2e%2e/theirs", "mine/%2E/x", "mine//x", "mine/", "", "__ds/subscriptions"):
             assert (await browser.get(f"/streams/{path}")).status_code == 404
 
 
@@ -74,7 +79,7 @@ class FailingTransport(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if request.url.host == "healthy":
-            return httpx.Response(200, content=b"healthy")
+            return httpx.Response(200, stream=httpx.ByteStream(b"healthy"))
         headers = {"content-type": "text/event-stream"} if "live" in request.url.params else {}
         if "paged" in request.url.params:
             headers["content-length"] = "1000"
@@ -132,7 +137,7 @@ async def test_concurrent_requests_fail_over_once() -> None:
             await asyncio.sleep(0.01)
             if request.url.host == "dead":
                 raise httpx.ConnectError("connection refused")
-            return httpx.Response(200, text="healthy")
+            return httpx.Response(200, stream=httpx.ByteStream(b"healthy"))
 
     proxy = ReadProxy(["http://dead", "http://healthy"], lambda *_: True)
     proxy._client = httpx.AsyncClient(transport=OneDeadNode())
@@ -140,3 +145,136 @@ async def test_concurrent_requests_fail_over_once() -> None:
         responses = await asyncio.gather(*(browser.get("/streams/x") for _ in range(4)))
     assert [response.status_code for response in responses] == [200] * 4
     assert proxy._urls[0] == "http://healthy"
+
+
+@pytest.mark.loop("asyncio", timeout_s=60)
+async def test_responds_like_the_node() -> None:
+    queries = ["", "tail=1", "view=none", "key=a", "offset=-1&offset=now", "offset=", "offset=-1&live=sse"]
+    conditions = [
+        {},
+        {"accept-encoding": "identity"},
+        {"if-match": "x"},
+        {"stream-incarnation": "1"},
+        {"if-none-match": "*"},
+    ]
+    replaced = {"cache-control", "x-accel-buffering", "access-control-allow-origin", "cross-origin-resource-policy"}
+
+    def summarize(response: httpx.Response) -> object:
+        headers = {name: value for name, value in response.headers.items() if name not in replaced}
+        return (
+            response.status_code,
+            headers,
+            response.content,
+            "no-transform" in response.headers.get("cache-control", ""),
+        )
+
+    async with EmbeddedNode(None) as node, create_asgi_client(node.asgi) as direct:
+        url = "http://localhost/v1/stream/s"
+        (await direct.put(url, json=["x" * 10_000], headers={"stream-closed": "true"})).raise_for_status()
+        proxy = ReadProxy("http://localhost", lambda *_: True)
+        proxy._client = direct
+        async with browser_for(make_app(proxy)) as browser:
+            for method, query, condition in itertools.product(("GET", "HEAD"), queries, conditions):
+                headers = {"accept-encoding": "gzip", **condition}
+                proxied = await browser.request(method, f"/streams/s?{query}", headers=headers)
+                assert summarize(proxied) == summarize(await direct.request(method, f"{url}?{query}", headers=headers))
+                assert "access-control-allow-origin" not in proxied.headers
+
+
+async def test_refreshes_token_and_reports_its_failures_as_transient(caplog: pytest.LogCaptureFixture) -> None:
+    def respond(request: httpx.Request) -> httpx.Response:
+        status = 200 if request.headers["authorization"] == "Bearer new" else 401
+        return httpx.Response(status, stream=httpx.ByteStream(b""))
+
+    proxy = ReadProxy("http://node", lambda *_: True, token=iter(["old", "not valid", "new"]).__next__)
+    proxy._client = httpx.AsyncClient(transport=httpx.MockTransport(respond))
+    async with browser_for(make_app(proxy)) as browser:
+        assert [(await browser.get("/streams/x")).status_code for _ in range(3)] == [503, 503, 200]
+    assert "rejected the proxy's credentials" in caplog.text
+
+
+async def test_leaves_a_node_that_is_unavailable() -> None:
+    def respond(request: httpx.Request) -> httpx.Response:
+        return httpx.Response(200 if request.url.host == "healthy" else 503, stream=httpx.ByteStream(b""))
+
+    proxy = ReadProxy(["http://partitioned", "http://healthy"], lambda *_: True)
+    proxy._client = httpx.AsyncClient(transport=httpx.MockTransport(respond))
+    async with browser_for(make_app(proxy)) as browser:
+        assert [(await browser.get("/streams/x")).status_code for _ in range(2)] == [503, 200]
+
+
+class IdleNode(httpx.AsyncBaseTransport, httpx.AsyncByteStream):
+    """A node that never answers a long-poll, and stalls every other response after one event."""
+
+    EVENT = b"event: created\ndata:{}\nid:p/ p/child\n\n"
+    is_serving = False
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        self.is_serving = True
+        if request.url.params.get("live") == "long-poll":
+            async with aclosing(self):
+                await asyncio.Event().wait()
+        return httpx.Response(200, stream=self)
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        yield self.EVENT
+        await asyncio.Event().wait()
+
+    async def aclose(self) -> None:
+        self.is_serving = False
+
+
+async def read_until_logout(target: str, denied_path: str, denial: str = "return") -> httpx.Response:
+    """Deny a path after a minute of virtual time, and require that the read then ends within five seconds."""
+    node, denied = IdleNode(), set[str]()
+
+    async def allow_until_logout(_: Request, path: str) -> bool:
+        if path in denied and denial == "raise":
+            raise HTTPException(401)
+        if path in denied and denial == "hang":
+            await asyncio.Event().wait()
+        return path not in denied
+
+    proxy = ReadProxy("http://node", allow_until_logout)
+    proxy._client = httpx.AsyncClient(transport=node)
+    async with browser_for(make_app(proxy)) as browser:
+        url, body = f"/streams/{target}", {"streams": [{"url": "x"}], "prefixes": [{"url": "p/"}]}
+        read = asyncio.create_task(browser.post(url, json=body) if target.startswith("?") else browser.get(url))
+        await asyncio.wait([read], timeout=60.1)
+        assert not read.done()
+        denied.add(denied_path)
+        await asyncio.wait([read], timeout=5)
+        assert not node.is_serving
+        return read.result()
+
+
+@pytest.mark.loop("virtual")
+@pytest.mark.parametrize("denial", ["return", "raise"])
+async def test_logout_ends_every_kind_of_read(denial: str) -> None:
+    assert (await read_until_logout("x?live=sse", "x", denial)).content == IdleNode.EVENT
+    for path in ("x", "p/", "p/child"):
+        assert (await read_until_logout("?live=sse", path, denial)).content == IdleNode.EVENT
+    assert (await read_until_logout("x?live=long-poll", "x", denial)).status_code == 403
+    with pytest.raises(PermissionError):
+        await read_until_logout("x", "x", denial)
+
+
+@pytest.mark.loop("virtual")
+async def test_aborts_read_if_authorization_hangs() -> None:
+    with pytest.raises(TimeoutError):
+        await read_until_logout("x?live=sse", "x", "hang")
+
+
+@pytest.mark.loop("virtual")
+@pytest.mark.parametrize("query", [b"", b"live=sse", b"live=long-poll"])
+async def test_disconnect_cancels_request_to_node(query: bytes) -> None:
+    node, received, sent = IdleNode(), asyncio.Queue[Any](), asyncio.Queue[Any]()
+    proxy = ReadProxy("http://node", lambda *_: True)
+    proxy._client = httpx.AsyncClient(transport=node)
+    scope = {"type": "http", "method": "GET", "path": "/x", "query_string": query, "headers": []}
+    read = asyncio.create_task(proxy(scope, received.get, sent.put))
+    await asyncio.wait([read], timeout=1)
+    was_serving = node.is_serving
+    received.put_nowait({"type": "http.disconnect"})
+    await asyncio.wait_for(read, 1)
+    assert (was_serving, node.is_serving) == (True, False)
