@@ -80,7 +80,8 @@ class DurableStreamsSession(Session):
         """Fetch the newest items, without reading the older history.
 
         Args:
-            limit: The maximum number of items. Defaults to the limit in ``session_settings``, or else all items.
+            limit: The maximum number of items. Defaults to the limit in ``session_settings``, or else all items. The
+                default limit yields fewer items if it would separate a tool's output from its call.
 
         Returns:
             The items, oldest first.
@@ -88,11 +89,13 @@ class DurableStreamsSession(Session):
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the client's timeout expired.
         """
+        is_default_limit = limit is None
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is not None and limit <= 0:
             return []
         items, _ = await self._read_newest(limit)
-        return items
+        # An explicit limit must be exact: compaction takes a shorter result for the whole history, and replaces it.
+        return _trim_to_whole_calls(items) if is_default_limit and len(items) == limit else items
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         """Add all items or none, exactly once.
@@ -203,3 +206,16 @@ class DurableStreamsSession(Session):
             if limit is not None and len(newest_first) >= limit:
                 break
         return newest_first[:limit][::-1]
+
+
+def _trim_to_whole_calls(items: list[Any]) -> list[TResponseInputItem]:
+    """Return the longest suffix in which every tool output follows its call. A model rejects any other output."""
+    start, missing_calls = len(items), set[str]()
+    for index, item in reversed(list(enumerate(items))):
+        if (call_id := item.get("call_id")) and item.get("type", "").endswith("_output"):
+            missing_calls.add(call_id)
+        else:
+            missing_calls.discard(call_id)
+        if not missing_calls:
+            start = index
+    return items[start:]

@@ -180,3 +180,16 @@ async def test_any_session_id_gets_its_own_stream() -> None:
             await open_session(client, session_id).add_items(items(session_id))
         for session_id in ids:
             assert await open_session(client, session_id).get_items() == items(session_id)
+
+
+async def test_default_limit_never_separates_tool_output_from_its_call() -> None:
+    from agents.memory import SessionSettings
+
+    tools = [{"type": kind, "call_id": name} for kind in ("function_call", "function_call_output") for name in "ab"]
+    history = [*items("question"), *tools, *items("answer")]
+    async with embedded_client() as client:
+        await open_session(client).add_items(history)
+        for limit, count in enumerate([1, 1, 1, 1, 5, 6, 6], start=1):
+            session = open_session(client, session_settings=SessionSettings(limit=limit))
+            assert await session.get_items() == history[-count:]
+            assert await session.get_items(limit) == history[-limit:]
