@@ -15,15 +15,17 @@ import asyncio
 import contextlib
 import itertools
 import re
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from uuid import uuid4
 from weakref import WeakValueDictionary
 
 from mcp.server.streamable_http import MCP_SESSION_ID_HEADER, EventCallback, EventMessage, EventStore
 from mcp.types import JSONRPCMessage, jsonrpc_message_adapter
 from starlette.datastructures import Headers
+from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from durable_streams_client._internal.encoding import dump_json
@@ -44,7 +46,9 @@ _EVENT_ID = re.compile(rf"([0-9a-f]{{32}})-([0-9]{{1,16}})-((?:[0-9a-f]{{2}}){{0
 class _Session:
     """The state of one MCP session in this process."""
 
-    def __init__(self) -> None:
+    def __init__(self, prefix: str | Callable[[Request], str], opening_request: Request) -> None:
+        self._prefix = prefix
+        self._opening_request = opening_request
         self.key = uuid4().hex
         """The name of the session's stream. Unlike the session ID, it grants no access to the session."""
         self.seqs = itertools.count(1)
@@ -52,6 +56,12 @@ class _Session:
         """Held while an event is stored, and while a replay checks whether it has caught up."""
         self.handovers: dict[str, asyncio.Event] = {}
         """The connections that are switching from replayed to live events, by the ID of their priming event."""
+
+    @cached_property
+    def path(self) -> str:
+        """The path of the stream. It is chosen on first use, after the application has authenticated the request."""
+        prefix = self._prefix(self._opening_request) if callable(self._prefix) else self._prefix
+        return normalize_prefix(prefix) + self.key
 
     def format_event_id(self, seq: int, stream_id: str) -> str:
         return f"{self.key}-{seq}-{stream_id.encode().hex()}"
@@ -104,12 +114,15 @@ class DurableStreamsEventStore(EventStore):
     calling.
     """
 
-    def __init__(self, client: Client, *, prefix: str = "mcp/", ttl_s: int | None = 3600) -> None:
+    def __init__(
+        self, client: Client, *, prefix: str | Callable[[Request], str] = "mcp/", ttl_s: int | None = 3600
+    ) -> None:
         """Configure the store. This sends no request.
 
         Args:
             client: The client, which the caller closes. It needs ``create``, ``append`` and ``read`` under the prefix.
-            prefix: The path under which the sessions' streams are created.
+            prefix: The path under which the sessions' streams are created, or a function that returns it. The function
+                is called once per session, with the authenticated request that opened the session.
             ttl_s: Delete a session's events this many seconds after the last one was stored or replayed. None keeps
                 them.
 
@@ -118,7 +131,7 @@ class DurableStreamsEventStore(EventStore):
         """
         check_ttl(ttl_s)
         self._client = client
-        self._prefix = normalize_prefix(prefix)
+        self._prefix = prefix
         self._ttl_s = ttl_s
         self._timeout_s = client.session.timeout()
         # The context of a session's tasks keeps its entry alive, so the entry disappears when the session ends.
@@ -224,7 +237,7 @@ class DurableStreamsEventStore(EventStore):
             await app(scope, receive, send)
             return
         session_id = Headers(scope=scope).get(MCP_SESSION_ID_HEADER)
-        request = _Request(self._sessions.get(session_id or "") or _Session())
+        request = _Request(self._sessions.get(session_id or "") or _Session(self._prefix, Request(scope)))
 
         async def observe(message: Message) -> None:
             if session_id is None and message["type"] == "http.response.start":
@@ -242,7 +255,7 @@ class DurableStreamsEventStore(EventStore):
             _current_request.reset(token)
 
     def _get_stream(self, session: _Session) -> Stream:
-        return self._client.stream(self._prefix + session.key, content_type="application/json")
+        return self._client.stream(session.path, content_type="application/json")
 
     async def _append(self, stream: Stream, seq: int, record: bytes) -> None:
         """Append a record unless an earlier attempt has stored it. Create the stream if it is missing or expired."""

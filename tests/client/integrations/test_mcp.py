@@ -108,7 +108,7 @@ async def receive_until(connection: Connection, last: str) -> list[str]:
 
 
 @contextlib.asynccontextmanager
-async def serve(client: Client) -> AsyncIterator[Callable[..., Awaitable[Call]]]:
+async def serve(client: Client, **options: Any) -> AsyncIterator[Callable[..., Awaitable[Call]]]:
     """Run an MCP server, and yield a function that starts a call in a new session."""
     from mcp.server import Server
 
@@ -128,8 +128,14 @@ async def serve(client: Client) -> AsyncIterator[Callable[..., Awaitable[Call]]]
         await calls[-1].start()
         return calls[-1]
 
-    server, store = Server("test", on_call_tool=wait), DurableStreamsEventStore(client)
-    app = store.middleware(server.streamable_http_app(event_store=store, host="mcp.example"))
+    server, store = Server("test", on_call_tool=wait), DurableStreamsEventStore(client, **options)
+    mcp_app = server.streamable_http_app(event_store=store, host="mcp.example")
+
+    async def authenticate(scope: Any, receive: Any, send: Any) -> None:
+        scope["user"] = f"user-{len(calls)}"
+        await mcp_app(scope, receive, send)
+
+    app = store.middleware(authenticate)
     async with server.session_manager.run():
         yield start_call
         for call in calls:
@@ -267,3 +273,11 @@ async def test_session_survives_garbage_collection() -> None:
         call.connections.clear()
         gc.collect()
         assert await receive_until(call.resume(call.event_ids[0]), "first") == ["first"]
+
+
+async def test_stores_each_session_under_the_prefix_of_its_user() -> None:
+    async with embedded_client() as client, serve(client, prefix=lambda request: request.user) as start_call:
+        first, _ = await start_call(), await start_call()
+        await first.notify("missed")
+        assert await receive_until(first.resume(), "missed") == ["missed"]
+        assert [stream.path.split("/")[0] async for stream in client.list()] == ["user-1", "user-2"]
