@@ -153,9 +153,9 @@ class ReadProxy:
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            # Repeat the cancellation in case a library has swallowed it, because the read would continue unchecked.
+            while running := [task for task in tasks if task.cancel()]:
+                await asyncio.wait(running, timeout=0.5)
         if relaying in done:
             if error_response := relaying.result():
                 return error_response
