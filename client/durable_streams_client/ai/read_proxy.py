@@ -6,6 +6,8 @@ import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from tempfile import SpooledTemporaryFile
+from typing import IO
 from urllib.parse import quote, urlencode
 
 import httpx
@@ -15,6 +17,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from durable_streams_client._internal.encoding import resolve_token, validate_token
+from durable_streams_client.ai.chunks import JSON_TYPE
 from durable_streams_client.ai.multiplex_filter import FORWARDED_PARAMS, MultiplexFilter, decode_request, is_valid_path
 from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.http.sse import split_events
@@ -35,6 +38,8 @@ RECHECK_TIMEOUT_S = 2.5
 """The timeout of a repeated call to ``allow``. With the interval, it bounds how long a read outlasts a logout."""
 MAX_BODY_BYTES = 4 * 1024 * 1024
 """The maximum size of a multiplexed request, as on the server."""
+MAX_BUFFER_MEMORY_BYTES = 1024 * 1024
+"""The size above which a buffered response moves to a temporary file."""
 READ_TIMEOUT_S = 90.0
 """The read timeout. It exceeds the longest time that a live read can be idle."""
 
@@ -50,7 +55,7 @@ class ReadProxy:
             user = await find_user(request.cookies.get("session"))
             return user is not None and path.startswith(tenant_prefix(user))
 
-    ``GET /streams/PATH`` returns the cluster's response to ``GET /v1/stream/PATH``. SSE events and long catch-up
+    ``GET /streams/PATH`` returns the cluster's response to ``GET /v1/stream/PATH``. SSE events and long JSON
     responses are forwarded as they arrive.
 
     ``POST /streams/?live=sse`` is a multiplexed read. ``allow`` is called for each stream and each prefix that it
@@ -183,7 +188,7 @@ class ReadProxy:
         """Try each node in order, starting with the last one that was available.
 
         Returns:
-            The response, which the caller must close. Its body is buffered, unless its length is unknown.
+            The response, which the caller must close.
 
         Raises:
             UnavailableError: No node responded, or the proxy has no valid token.
@@ -200,7 +205,7 @@ class ReadProxy:
         for url in list(self._urls):  # Take a snapshot, because concurrent requests reorder the list.
             request = client.build_request(method, f"{url}/v1/stream/{target}", headers=headers, content=body)
             try:
-                response = await _buffer_page(await client.send(request, stream=True))
+                response = await _buffer_body(await client.send(request, stream=True))
             except httpx.TransportError as error:
                 reason = repr(error)
                 self._demote(url)
@@ -279,13 +284,40 @@ async def _wait_for_disconnect(request: Request) -> None:
         pass
 
 
-async def _buffer_page(response: httpx.Response) -> httpx.Response:
-    """Receive a body of known length without decompressing it, so that a failure can be retried on another node."""
-    if "content-length" not in response.headers:
+async def _buffer_body(response: httpx.Response) -> httpx.Response:
+    """Receive the whole body without decompressing it, unless it is streamed SSE or JSON.
+
+    A failure can then be retried on another node, and the browser gets a Content-Length. It needs that to detect
+    truncated text or binary data, because Starlette's ``BaseHTTPMiddleware`` ends an aborted response normally.
+    """
+    request, headers = response.request, response.headers
+    is_json = headers.get("content-type", "").partition(";")[0] == JSON_TYPE
+    is_streamed = "content-length" not in headers and (is_json or request.url.params.get("live") == "sse")
+    if is_streamed or request.method == "HEAD" or response.status_code != 200:
         return response
     async with contextlib.aclosing(response):
-        body = b"".join([chunk async for chunk in response.aiter_raw()])
-    return httpx.Response(response.status_code, headers=response.headers, stream=httpx.ByteStream(body))
+        with contextlib.ExitStack() as on_failure:
+            file = on_failure.enter_context(SpooledTemporaryFile(MAX_BUFFER_MEMORY_BYTES))
+            async for chunk in response.aiter_raw():
+                file.write(chunk)
+            on_failure.pop_all()
+    headers["content-length"] = str(file.tell())
+    return httpx.Response(200, headers=headers, stream=_FileBody(file))
+
+
+class _FileBody(httpx.AsyncByteStream):
+    """A response body that owns a temporary file."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        self._file.seek(0)
+        while chunk := self._file.read(MAX_BUFFER_MEMORY_BYTES):
+            yield chunk
+
+    async def aclose(self) -> None:
+        self._file.close()
 
 
 def _relayed_headers(response: httpx.Response) -> list[tuple[bytes, bytes]]:

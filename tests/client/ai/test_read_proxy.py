@@ -80,7 +80,8 @@ class FailingTransport(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         if request.url.host == "healthy":
             return httpx.Response(200, stream=httpx.ByteStream(b"healthy"))
-        headers = {"content-type": "text/event-stream"} if "live" in request.url.params else {}
+        content_type = "text/plain" if request.url.path.endswith(".txt") else "application/json"
+        headers = {"content-type": "text/event-stream" if "live" in request.url.params else content_type}
         if "paged" in request.url.params:
             headers["content-length"] = "1000"
         return httpx.Response(200, headers=headers, stream=self.Body(self))
@@ -117,6 +118,16 @@ async def test_breaks_connection_if_node_fails_during_streamed_response() -> Non
     async with browser_for(make_app(proxy)) as browser:
         with pytest.raises(httpx.ReadError):
             await browser.get("/streams/x")
+
+
+async def test_middleware_cannot_make_truncated_text_look_complete() -> None:
+    proxy = ReadProxy(["http://dying", "http://healthy"], lambda *_: True)
+    proxy._client = httpx.AsyncClient(transport=FailingTransport(b"first page" * 200_000))
+    app = make_app(proxy)
+    app.middleware("http")(lambda request, call_next: call_next(request))
+    async with browser_for(app) as browser:
+        response = await browser.get("/streams/x.txt")
+    assert (response.content, response.headers["content-length"]) == (b"healthy", "7")
 
 
 async def test_returns_503_when_cluster_is_unreachable() -> None:
@@ -214,7 +225,7 @@ class IdleNode(httpx.AsyncBaseTransport, httpx.AsyncByteStream):
         if request.url.params.get("live") == "long-poll":
             async with aclosing(self):
                 await asyncio.Event().wait()
-        return httpx.Response(200, stream=self)
+        return httpx.Response(200, headers={"content-type": "application/json"}, stream=self)
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         yield self.EVENT
