@@ -27,10 +27,11 @@ StartResponse = Callable[[str, Deltas], Awaitable[str]]
 
 @contextlib.asynccontextmanager
 async def open_helper(targets: list[str]) -> AsyncIterator[StartResponse]:
-    async with Client(targets) as client, UIMessageStreams(client, "") as chats:
+    async with Client(targets) as client, UIMessageStreams(client) as chats:
 
         async def start(chat_id: str, deltas: Deltas) -> str:
-            response = await chats.ui_message_stream_response(chat_id, deltas)
+            body = {"messages": [{"id": "question", "role": "user", "parts": [{"type": "text", "text": "Hello"}]}]}
+            response = await chats.send_response(chat_id, body, lambda _: deltas, tenant="benchmark", read_url="")
             return response.headers["location"].removeprefix("/")
 
         yield start

@@ -51,7 +51,7 @@ def public_functions() -> list[Callable[..., Any]]:
     return [
         *(value for value in exported if inspect.isfunction(value)),
         *(method for cls in (*classes, *UNEXPORTED_RESULT_TYPES) for method in public_methods(cls).values()),
-        *(vars(cls)["__init__"] for cls in CONSTRUCTED_BY_USERS),
+        *(cls.__init__ for cls in CONSTRUCTED_BY_USERS),
         tokens.mint,
         tokens.signing_key,
         testing.running_node,
@@ -97,7 +97,7 @@ def test_every_exception_is_exported() -> None:
         and any(ast.unparse(base).endswith(("Error", "Exception")) for base in node.bases)
     }
     assert "OutcomeUnknownError" in defined
-    assert defined - set(sdk.__all__) == set()
+    assert defined - set(sdk.__all__) == {"RequestError"}  # The chat backends convert it to an HTTP response.
 
 
 @pytest.mark.integration

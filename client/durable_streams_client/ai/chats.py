@@ -24,6 +24,7 @@ from durable_streams_client.client import Client
 from durable_streams_client.errors import (
     DurableStreamError,
     OverloadedError,
+    ResultTooLargeError,
     StreamExistsError,
     StreamFullError,
     TooLargeError,
@@ -68,7 +69,7 @@ def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[An
             return await handler(*args, **kwargs)
         except RequestError as error:
             return PlainTextResponse(str(error), error.status, NO_STORE)
-        except (TooLargeError, StreamFullError):
+        except (TooLargeError, ResultTooLargeError, StreamFullError):
             return PlainTextResponse("The message or the chat is too large.", 413, NO_STORE)
         except OverloadedError as error:
             headers = {**NO_STORE, "Retry-After": str(math.ceil(error.retry_after_s))}

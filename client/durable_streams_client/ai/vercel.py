@@ -1,258 +1,352 @@
-"""Backend for Vercel's AI SDK with ``@durable-streams/aisdk-transport``. Each response is one stream."""
+"""Backend for Vercel's AI SDK, with its default transport or with ``@durable-streams/aisdk-transport``."""
 
 import asyncio
-import contextlib
-import secrets
-from collections.abc import AsyncIterable, AsyncIterator, Callable
-from datetime import UTC, datetime
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from http import HTTPStatus
 from typing import Any, Literal
 from urllib.parse import quote
+from uuid import uuid4
 
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
+from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, ChatBackend, Generate, RequestError, route
 from durable_streams_client.ai.chunk_writer import ChunkWriter
-from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
-from durable_streams_client.ai.paths import escape_segment
-from durable_streams_client.ai.writer import (
-    DEFAULT_ERROR_TEXT,
-    DRAIN_TIMEOUT_S,
-    FLUSH_INTERVAL_S,
-    LEASE_DURATION_S,
-    NO_STORE,
-    ResponseWriter,
+from durable_streams_client.ai.chunks import Chunk, encode_chunk, encode_chunks, repair_surrogates
+from durable_streams_client.ai.ui_log import UIChatLog
+from durable_streams_client.ai.ui_messages import (
+    ABORT_CHUNK,
+    TERMINAL_STATUSES,
+    Message,
+    UIMessageBuilder,
+    end_chunks,
+    error_chunk,
+    is_unfinished_tool,
+    replay_chunks,
+    start_chunk,
 )
-from durable_streams_client.client import Client
-from durable_streams_client.errors import LeaseExpiredError, StreamClosedError, StreamNotFoundError
+from durable_streams_client.ai.ui_requests import STALE_TEXT, apply_request, model_messages, validate_request
+from durable_streams_client.ai.writer import NO_STORE
+from durable_streams_client.errors import DurableStreamError, StreamNotFoundError
 from durable_streams_client.streams.producer import Producer
-from durable_streams_client.types import ListedStream, Offset, WriterLease
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.types import NOW, Offset, WriterLease
 
-ABORT_CHUNK = {"type": "abort"}
-DAY_S = 86_400
-MAX_ACTIVE_RESPONSES = 100
-"""The number of a chat's newest responses that a stop request checks. Older ones are assumed to be complete."""
-MAX_CHUNKS_BEFORE_START = 16
-"""The number of a response's first chunks that are searched for its message ID."""
-END_OF_TIME_MS = 1 << 46
-"""A Unix time in the far future. Stream names count down from it."""
+SSE_HEADERS = {
+    # Without no-transform, a compressing proxy such as a Next.js rewrite buffers the whole response.
+    "Cache-Control": "no-store, no-transform",
+    "X-Accel-Buffering": "no",
+    "X-Vercel-AI-UI-Message-Stream": "v1",
+}
+KEEP_ALIVE_INTERVAL_S = 15.0
+"""The longest silence on a connection to a page. A Next.js rewrite closes one that is idle for 30 seconds."""
+MISSING_CHAT_POLL_S = 1.0
+MAX_SEND_ATTEMPTS = 20
+REPLAY_TTL_S = 600
+_DONE_EVENT = b"data: [DONE]\n\n"
 
 
-class UIMessageStreams(ResponseWriter):
-    """Starlette or FastAPI handlers for the three routes that the AI SDK's ``useChat`` calls.
+class UIMessageStreams(ChatBackend):
+    """Starlette or FastAPI handlers that store the chats of the AI SDK's ``useChat``.
 
     ::
 
-        async with Client("127.0.0.1:4438") as client, UIMessageStreams(client, READ_URL) as chats: ...
+        async with Client("127.0.0.1:4438") as client, UIMessageStreams(client) as chats: ...
 
         @app.post("/api/chat")
-        async def chat(body: dict) -> Response:
-            return await chats.ui_message_stream_response(body["id"], generate(body["messages"]))
+        async def send(body: dict, user: User) -> Response:
+            return await chats.send_response(body.get("id"), body, generate, tenant=user)
 
-        @app.get("/api/chat/stream")
-        async def resume(id: str, last: str) -> Response:
-            return await chats.resume_response(id, last_message_id=last)
+        @app.get("/api/chat/{id}/stream")
+        async def resume(id: str, user: User) -> Response:
+            return await chats.resume_response(id, tenant=user)
 
-        @app.post("/api/chat/stop")
-        async def stop(id: str) -> Response:
-            return await chats.stop_response(id)
-
-    Any process of the application can serve any of these routes. Use the instance as an async context manager for the
-    lifetime of the application.
+    The metadata of each assistant message has a ``responseId`` and a ``responseStatus``, which is ``streaming``,
+    ``finished``, ``stopped`` or ``failed``. Use the instance as an async context manager for the lifetime of the
+    application. Each handler responds with status 400 to invalid input, and with 429 to an exhausted quota.
     """
 
-    def __init__(
-        self,
-        client: Client,
-        read_url: str,
-        *,
-        prefix: str = "chats",
-        ttl_s: int | None = DAY_S,
-        flush_interval_s: float = FLUSH_INTERVAL_S,
-        drain_timeout_s: float = DRAIN_TIMEOUT_S,
-        lease_duration_s: float = LEASE_DURATION_S,
-        format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
-    ) -> None:
-        """Configure where responses are stored and read.
+    _default_prefix = "chats"
 
-        Args:
-            client: The client for the cluster.
-            read_url: The base URL at which browsers read streams: ``http://127.0.0.1:4437/v1/stream``, or the mount
-                point of a ``ReadProxy``, such as ``/streams``.
-            prefix: The path prefix. A chat's streams are under ``PREFIX/CHAT_ID/-/``.
-            ttl_s: The time after its last read or append at which a response expires, in seconds. None means never.
-            flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
-                token and all chunks other than deltas are sent at once. With 0, every delta is.
-            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
-                still running then end with an ``abort`` chunk.
-            lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
-            format_error: A function that converts an exception to the error text for readers. The default returns a
-                generic message, because exceptions can contain secrets.
-        """
-        super().__init__(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
-        self._client = client
-        self._read_url = read_url.rstrip("/")
-        self._prefix = prefix
-        self._ttl_s = ttl_s
-
-    def stream_prefix(self, chat_id: str) -> str:
-        """Return the path prefix of a chat's streams, without percent-encoding.
-
-        Args:
-            chat_id: The chat ID.
-
-        Returns:
-            ``PREFIX/CHAT_ID/-/``. An ID that is not a valid path segment, such as ``a/b``, is escaped.
-
-        Raises:
-            ValueError: The chat ID is empty.
-        """
-        # The `-` segment keeps a chat on one shard, so that listing its responses needs no other shard.
-        return f"{self._prefix}/{escape_segment(chat_id)}/-/"
-
-    async def ui_message_stream_response(
-        self, chat_id: str, source: AsyncIterable[Any], *, mode: Literal["immediate", "await"] = "immediate"
+    @route
+    async def send_response(
+        self, chat_id: str, body: Any, generate: Generate, *, tenant: str, read_url: str | None = None
     ) -> Response:
-        """Write a model's response to a new stream in the background, and return the stream's URL to the browser.
+        """Store a new message, an edit, a regeneration or tool answers, and write the response in the background.
 
-        Args:
-            chat_id: The chat ID that the browser sent.
-            source: The response, as UI message chunks: mappings, pydantic models or SSE text. See
-                ``ui_message_chunks``.
-            mode: ``"await"`` keeps the HTTP response open until the stream is complete. Use it on platforms that stop
-                the process when a request ends. The browser starts reading immediately in both modes.
-
-        Returns:
-            A response with the stream's URL in the ``Location`` header and in the JSON field ``streamUrl``. Its status
-            is 201 in ``"immediate"`` mode. In ``"await"`` mode, its status is 200 and it also has ``finalOffset``.
-
-        Raises:
-            ValueError: The chat ID is empty.
-            DurableStreamError: The stream could not be created.
-        """
-        # Names decrease over time, so that a chat's newest response is listed first.
-        name = f"{END_OF_TIME_MS - round(datetime.now(UTC).timestamp() * 1000):014d}-{secrets.token_hex(4)}"
-        stream = self._client.stream(f"{self.stream_prefix(chat_id)}{name}", content_type=JSON_TYPE)
-        lease = WriterLease(self._lease_duration_s, encode_chunks([_error_chunk(self._format_expiry())]))
-        await stream.create(ttl_s=self._ttl_s, lease=lease)
-        sink = _UIMessageSink(stream.producer(config=self._producer_config))
-        write_task = self._start_writing(stream.path, name, lambda: source, sink)
-        url = self._stream_url(stream.path)
-        headers = {**NO_STORE, "Location": url, "Access-Control-Expose-Headers": "Location"}
-        if mode == "immediate":
-            return JSONResponse({"streamUrl": url}, 201, headers)
-        return StreamingResponse(_deferred_body(url, write_task), 200, headers, JSON_TYPE)
-
-    async def resume_response(self, chat_id: str, *, last_message_id: str | None = None) -> Response:
-        """Find the chat's newest response, so that a reloaded page can resume it.
+        A chat has one response at a time, so this stops the one that is in flight.
 
         Args:
             chat_id: The chat ID.
-            last_message_id: The ID of the last message that the page has. If it is given, a finished response is
-                replayed too, unless its ``start`` chunk has this ``messageId`` or none. Without it, a page misses a
-                response that finishes between its requests for the history and for this route.
+            body: The JSON request of the AI SDK. To add a message from Python, pass ``{"messages": [USER_MESSAGE]}``.
+            generate: A function that takes the stored messages and returns UI message chunks: mappings, pydantic models
+                or SSE text. See ``ui_message_chunks``. It continues if the page disconnects.
+            tenant: The owner of the chat.
+            read_url: Only for ``@durable-streams/aisdk-transport``: the base URL at which pages read streams, such as
+                ``https://example.com/v1/stream`` or the mount point of a ``ReadProxy``.
 
         Returns:
-            Status 200 with the URL of the response's stream, or 204 if there is nothing to resume.
+            The UI message stream, or with ``read_url`` its URL in the ``Location`` header. The status is 409 if the
+            request conflicts with a change from another tab, and 413 if it is too large.
 
         Raises:
-            ValueError: The chat ID is empty.
-            DurableStreamError: The chat's streams could not be listed.
+            DurableStreamError: The chat could not be read or written.
         """
-        newest = (await self._list_responses(chat_id, 1))[:1]
-        if not newest or (
-            newest[0].closed
-            and (last_message_id is None or not await self._is_message_missing(newest[0].path, last_message_id))
-        ):
+        validate_request(body)
+        chat = await self._read_chat(chat_id, tenant)
+        old_title = _title(chat.messages)
+        messages, response_id, response = await self._commit_request(chat, body)
+        sink = _UIMessageSink(response.producer(config=self._producer_config))
+        self._start_writing(response.path, response_id, lambda: generate(model_messages(messages)), sink)
+        if _title(chat.logged) != old_title:
+            await self._set_title(chat.stream, _title(chat.logged))
+        # The previous response is kept, because pages may still be reading it.
+        if (outdated_index := chat.response_ids.index(response_id) - 2) >= 0:
+            await chat.discard_response(chat.response_ids[outdated_index])
+        if read_url is not None:
+            return _location_response(read_url, response)
+        return _sse_response(self._follow(response, messages[-1]))
+
+    @route
+    async def history_response(self, chat_id: str, *, tenant: str) -> Response:
+        """Return the initial messages of a page, which must then resume.
+
+        Args:
+            chat_id: The chat ID.
+            tenant: The owner of the chat.
+
+        Returns:
+            The JSON object ``{"messages": [...]}``. A chat that does not exist has no messages.
+
+        Raises:
+            DurableStreamError: The chat could not be read.
+        """
+        chat = await self._read_chat(chat_id, tenant)
+        messages = repair_surrogates(chat.messages)
+        if chat.is_streaming:  # With an unfinished tool call, the page would add the replay to the message.
+            messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_unfinished_tool(part)]
+        return JSONResponse({"messages": messages}, headers=NO_STORE)
+
+    async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
+        """Read a chat.
+
+        Args:
+            chat_id: The chat ID.
+            tenant: The owner of the chat.
+
+        Returns:
+            The AI SDK's ``UIMessage`` objects, including the stored part of a response in flight.
+
+        Raises:
+            ValueError: The chat ID is invalid.
+            DurableStreamError: The chat could not be read.
+        """
+        return repair_surrogates((await self._read_chat(chat_id, tenant)).messages)
+
+    @route
+    async def resume_response(
+        self, chat_id: str, *, tenant: str, read_url: str | None = None, sdk_version: Literal[6, 7] = 6
+    ) -> Response:
+        """Replay the newest assistant message, and follow its response if that is in flight.
+
+        The request does not say what the page has, so a finished message is replayed too. It replaces the page's copy,
+        and does not execute tools that have a result.
+
+        Args:
+            chat_id: The chat ID.
+            tenant: The owner of the chat.
+            read_url: As for ``send_response``.
+            sdk_version: The lowest major version of ``ai`` among the pages. Only with 7 can the replay restore a tool
+                call's ``approval.approved`` and ``approval.reason``.
+
+        Returns:
+            A response like that of ``send_response``, or status 204 if the chat has no messages.
+
+        Raises:
+            DurableStreamError: The chat could not be read.
+        """
+        chat = await self._read_chat(chat_id, tenant)
+        if not chat.messages:
             return Response(None, 204, NO_STORE)
-        url = self._stream_url(newest[0].path)
-        return JSONResponse({"streamUrl": url}, 200, {**NO_STORE, "Location": url})
+        response, message = chat.response(chat.response_ids[-1]), chat.logged[-1]
+        if chat.terminal is not None:
+            replay = [*replay_chunks(chat.messages[-1], sdk_version), chat.terminal]
+            if read_url is None:
+                return Response(_encode_events(replay) + _DONE_EVENT, 200, SSE_HEADERS, "text/event-stream")
+            response = chat.response(uuid4().hex)
+            await response.create(
+                ttl_s=REPLAY_TTL_S, body=encode_chunks(replay), closed=True, timeout_s=WRITE_TIMEOUT_S
+            )
+            return _location_response(read_url, response)
+        replay = list(replay_chunks(message, sdk_version))
+        if read_url is None:
+            return _sse_response(self._follow(response, message, replay))
+        if not message["parts"]:
+            return _location_response(read_url, response)
+        # The official transport reads only one stream, and that of a continuation lacks the message's earlier parts.
+        copy_id = uuid4().hex
+        copy = await self._create_response(chat.response(copy_id), replay, REPLAY_TTL_S)
+        sink = _UIMessageSink(copy.producer(config=self._producer_config), is_copy=True)
+        self._start_writing(copy.path, copy_id, lambda: self._follow(response, message), sink)
+        return _location_response(read_url, copy)
 
-    async def stop_response(self, chat_id: str) -> Response:
-        """Stop a chat's responses in flight for all readers, regardless of which process writes them.
-
-        There can be several, because each browser tab can start one.
+    @route
+    async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
+        """Stop one response for all readers, regardless of which process writes it.
 
         Args:
             chat_id: The chat ID.
+            response_id: The ``metadata.responseId`` of the assistant message. A page has it before the first token.
+            tenant: The owner of the chat.
 
         Returns:
-            An empty response with status 204.
+            An empty response with status 204, even if the response has already ended.
 
         Raises:
-            ValueError: The chat ID is empty.
-            DurableStreamError: The chat's streams could not be listed or closed.
+            DurableStreamError: The response's stream could not be closed.
         """
-        for listed in await self._list_responses(chat_id, MAX_ACTIVE_RESPONSES):
-            if listed.closed:
-                continue
-            stream = self._client.stream(listed.path, content_type=JSON_TYPE)
-            # The response may have just ended.
-            with contextlib.suppress(StreamClosedError, StreamNotFoundError, LeaseExpiredError):
-                await stream.append(ABORT_CHUNK, close=True)
+        await self._stop(self._open_chat(chat_id, tenant), response_id)
         return Response(None, 204, NO_STORE)
 
-    async def _list_responses(self, chat_id: str, count: int) -> list[ListedStream]:
-        """Return a chat's ``count`` newest streams, newest first."""
-        session = self._client.session
-        listing = await session.transport.list_streams(self.stream_prefix(chat_id), "", count, session.timeout())
-        return listing.streams
+    @route
+    async def changes_response(self, chat_id: str, after: str, *, tenant: str) -> Response:
+        """Wait up to 15 seconds for a chat's next response. The JavaScript function ``syncChat`` polls this route.
 
-    async def _is_message_missing(self, path: str, last_message_id: str) -> bool:
-        """Return whether a page whose last message has this ID lacks the finished response at ``path``."""
+        Args:
+            chat_id: The chat ID.
+            after: The ID of the newest response that the page has, or an empty string.
+            tenant: The owner of the chat.
+
+        Returns:
+            The JSON object ``{"responseId": ID}`` with the newest response's ID, which is empty if there is none.
+
+        Raises:
+            DurableStreamError: The chat could not be read.
+        """
+        chat, newest = self._open_chat(chat_id, tenant), after
         try:
-            chunks = (await self._client.stream(path).read(limit=MAX_CHUNKS_BEFORE_START)).json()
+            async with asyncio.timeout(KEEP_ALIVE_INTERVAL_S), chat.stream.consume(tail=1) as consumer:
+                async for record in consumer.iter_json():
+                    if (newest := record["responseId"]) != after:
+                        break
+                    if self._ttl_s is not None:  # This read has renewed the log, which must not outlive the response.
+                        await chat.response(newest).read(NOW)
+        except TimeoutError:
+            pass
         except StreamNotFoundError:
-            return False
-        start = next((chunk for chunk in chunks if chunk.get("type") == "start"), None)
-        # A response without a start chunk failed or was stopped early. One without an ID cannot be recognized, and
-        # replaying it could duplicate it.
-        return start is None or start.get("messageId", last_message_id) != last_message_id
+            newest = ""
+            await asyncio.sleep(MISSING_CHAT_POLL_S)
+        return JSONResponse({"responseId": newest}, headers=NO_STORE)
 
-    def _stream_url(self, path: str) -> str:
-        return f"{self._read_url}/{quote(path)}"
+    def _open_chat(self, chat_id: str, tenant: str) -> UIChatLog:
+        return UIChatLog(self._client, self._chat_stream(chat_id, tenant))
+
+    async def _read_chat(self, chat_id: str, tenant: str) -> UIChatLog:
+        chat = self._open_chat(chat_id, tenant)
+        await chat.refresh()
+        return chat
+
+    async def _stop(self, chat: UIChatLog, response_id: str) -> None:
+        await chat.stop_response(response_id)
+        self._notify_stopped(response_id)
+
+    async def _commit_request(self, chat: UIChatLog, body: Chunk) -> tuple[list[Message], str, Stream]:
+        """Append a request to the log. Return the new messages, and the ID and the stream of the response."""
+        for _ in range(MAX_SEND_ATTEMPTS):
+            response_id = uuid4().hex
+            # This comes first, so that a rejected request stops and creates nothing.
+            messages = apply_request(chat.messages, chat.used_ids, body, response_id)
+            if not chat.exists:
+                await self._create_chat(chat.stream)
+            elif chat.is_streaming:
+                await self._stop(chat, chat.response_ids[-1])
+            else:
+                # The lease starts before the log refers to the response, so that no crash leaves it open forever.
+                chunks = [start_chunk(messages[-1])]
+                response = await self._create_response(chat.response(response_id), chunks, self._ttl_s)
+                if await chat.commit(messages, response_id):
+                    return messages, response_id, response
+            await chat.refresh()
+        raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
+
+    async def _create_response(self, stream: Stream, chunks: Sequence[Chunk], ttl_s: int | None) -> Stream:
+        lease = WriterLease(self._lease_duration_s, encode_chunks(end_chunks(error_chunk(self._format_expiry()))))
+        await stream.create(ttl_s=ttl_s, body=encode_chunks(chunks), lease=lease, timeout_s=WRITE_TIMEOUT_S)
+        return stream
+
+    async def _follow(
+        self, response: Stream, message: Message, replay: Sequence[Chunk] = ()
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield ``replay`` and then a response that extends ``message``, as server-sent events."""
+        builder = UIMessageBuilder(message)
+        yield _encode_events(replay)
+        try:
+            async with response.consume() as consumer:
+                while builder.terminal is None:
+                    try:
+                        async with asyncio.timeout(KEEP_ALIVE_INTERVAL_S):
+                            page = await anext(consumer, None)
+                    except TimeoutError:
+                        yield b": keep-alive\n\n"
+                    else:
+                        yield _encode_events(builder.feed(page.json() if page else [], is_last=page is None))
+        except DurableStreamError as error:
+            yield _encode_events([error_chunk(self._format_error(error))])
+        yield _DONE_EVENT
 
 
 class _UIMessageSink:
     """The ``writer.ResponseSink`` for UI message chunks. Its producer renews the stream's lease."""
 
-    def __init__(self, producer: Producer) -> None:
+    def __init__(self, producer: Producer, *, is_copy: bool = False) -> None:
         self.producer = producer
         self._writer = ChunkWriter(producer)
-        self._held_back: list[bytes] = []
-        """A ``finish`` chunk. It is written with the close, so that the lease's error cannot follow it."""
+        self._is_copy = is_copy
+        """Whether the source is a stored response, which already has the chunks that precede its terminal chunk."""
+        self._terminal: Chunk = {"type": "finish"}
+        """The source's last chunk. It is written with the close, so that the lease's error cannot follow it."""
 
     async def append(self, chunk: Chunk) -> None:
-        # pydantic-ai emits this chunk for the SSE marker `[DONE]`. Closing the stream serves that purpose here.
-        if chunk.get("type") == "done":
+        kind = chunk.get("type")
+        # pydantic-ai emits `done` for the SSE marker `[DONE]`. It also continues after an error, where pages stop.
+        if kind == "done" or self._terminal["type"] != "finish":
             return
-        if chunk.get("type") == "finish":
-            self._held_back.append(encode_chunk(chunk))
+        if kind in TERMINAL_STATUSES:
+            self._terminal = {name: value for name, value in chunk.items() if name != "messageMetadata"}
+        elif kind != "start":  # The stream already has a start chunk, with the ID of the stored message.
+            await self._writer.write(chunk)
             return
-        while self._held_back:
-            await self.producer.append(self._held_back[0])
-            del self._held_back[0]
-        await self._writer.write(chunk)
+        if metadata := chunk.get("messageMetadata"):
+            await self._writer.write({"type": "message-metadata", "messageMetadata": metadata})
 
     async def finish(self) -> Offset:
-        return await self._close()
+        return await self._close([self._terminal] if self._is_copy else end_chunks(self._terminal))
 
     async def fail(self, text: str) -> Offset:
+        chunks = end_chunks(error_chunk(text))
         # Over HTTP, a stream that was recreated at this path would accept a producer's first batch. It has no lease, so
         # it rejects this request.
-        await self.producer.set_final_message(encode_chunk(_error_chunk(text)))
-        return await self._close(_error_chunk(text))
+        await self.producer.set_final_message(encode_chunks(chunks))
+        return await self._close(chunks)
 
     async def stop(self) -> Offset:
-        return await self._close(ABORT_CHUNK)
+        return await self._close(end_chunks(ABORT_CHUNK))
 
-    async def _close(self, *last_chunks: Chunk) -> Offset:
-        return (await self.producer.close_stream(*self._held_back, *map(encode_chunk, last_chunks))).next_offset
-
-
-def _error_chunk(text: str) -> Chunk:
-    return {"type": "error", "errorText": text}
+    async def _close(self, chunks: Sequence[Chunk]) -> Offset:
+        return (await self.producer.close_stream(*map(encode_chunk, chunks))).next_offset
 
 
-async def _deferred_body(url: str, write_task: "asyncio.Task[Offset]") -> AsyncIterator[bytes]:
-    yield b" "  # Flush the response headers.
-    offset = await asyncio.shield(write_task)
-    yield bytes(JSONResponse({"streamUrl": url, "finalOffset": offset}).body)
+def _title(messages: list[Message]) -> str:
+    return " ".join(part["text"] for first in messages[:1] for part in first["parts"] if part["type"] == "text")
+
+
+def _encode_events(chunks: Sequence[Chunk]) -> bytes:
+    return b"".join(b"data: %b\n\n" % encode_chunk(chunk) for chunk in chunks)
+
+
+def _sse_response(events: AsyncIterator[bytes]) -> Response:
+    return StreamingResponse(events, 200, SSE_HEADERS, "text/event-stream")
+
+
+def _location_response(read_url: str, stream: Stream) -> Response:
+    url = f"{read_url.rstrip('/')}/{quote(stream.path)}"
+    return JSONResponse({"streamUrl": url}, headers={**NO_STORE, "Location": url})

@@ -1,204 +1,280 @@
-"""``UIMessageStreams``: the routes for Vercel's AI SDK."""
+"""``UIMessageStreams``: the routes for Vercel's AI SDK. tests/interop/test_ai_sdk.py runs them with the real client."""
 
+import asyncio
+import json
 import math
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from datetime import date
 from typing import Any
 
-import httpx
 import pytest
-from fastapi import FastAPI
-from starlette.responses import Response
 
-from durable_streams_client import Client
-from durable_streams_client.ai import UIMessageStreams
-from tests.client.ai.apps import FakeResponse, browser_for, chat_client, read_until_closed
+from durable_streams_client import Client, OutcomeUnknownError, OverloadedError, Stream
+from durable_streams_client.ai import UIMessageStreams, tenant_prefix, vercel
+from durable_streams_client.ai.chunks import SseParser
+from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
 from tests.support.server_process import Server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
-READ_URL = "/streams"
+TOOL_CALL = {"type": "tool-input-available", "toolCallId": "call", "toolName": "pay", "input": {"amount": 1}}
+APPROVAL = {"type": "tool-approval-request", "toolCallId": "call", "approvalId": "approval"}
 
 
-def make_app(chats: UIMessageStreams, model_responses: list[FakeResponse], mode: Any = "immediate") -> FastAPI:
-    app = FastAPI()
-
-    @app.post("/api/chat")
-    async def chat(body: dict[str, Any]) -> Response:
-        return await chats.ui_message_stream_response(body["id"], model_responses.pop(0), mode=mode)
-
-    @app.get("/api/chat/{chat}/stream")
-    async def resume(chat: str) -> Response:
-        return await chats.resume_response(chat)
-
-    @app.post("/api/chat/{chat}/stop")
-    async def stop(chat: str) -> Response:
-        return await chats.stop_response(chat)
-
-    return app
+def user(message_id: str, text: str = "") -> dict[str, Any]:
+    return {"id": message_id, "role": "user", "parts": [{"type": "text", "text": text or message_id}]}
 
 
-def stream_path(response: Any) -> str:
-    """Return the path of the stream that the response points to."""
-    url: str = response.json()["streamUrl"]
-    assert response.headers["location"] == url
-    return url.removeprefix(f"{READ_URL}/")
+def say(*deltas: str) -> list[dict[str, Any]]:
+    chunks = [{"type": "text-delta", "id": "0", "delta": delta} for delta in deltas]
+    return [{"type": "text-start", "id": "0"}, *chunks, {"type": "text-end", "id": "0"}]
 
 
-async def test_response_is_resumable_until_complete(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with (
-            UIMessageStreams(client, READ_URL) as chats,
-            browser_for(make_app(chats, [model_response, FakeResponse()])) as browser,
-        ):
-            assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
-            created = await browser.post("/api/chat", json={"id": chat})
-            assert (created.status_code, created.headers["cache-control"]) == (201, "no-store")
-            model_response.emit({"type": "start"}, 'data: {"type":"finish"}\n\n')
-            resumed = await browser.get(f"/api/chat/{chat}/stream")
-            assert (resumed.status_code, stream_path(resumed)) == (200, stream_path(created))
-            model_response.emit({"text": "half an emoji: \ud83d"}, None)
-            assert await read_until_closed(client, stream_path(created)) == [
-                {"type": "start"},
-                {"type": "finish"},
-                {"text": "half an emoji: \ud83d"},
-            ]
-            assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
-            newer = await browser.post("/api/chat", json={"id": chat})
-            assert (
-                stream_path(await browser.get(f"/api/chat/{chat}/stream")) == stream_path(newer) != stream_path(created)
-            )
-            await browser.post(f"/api/chat/{chat}/stop")
+async def read_events(response: Any, until: str = "") -> list[Any]:
+    """Read a UI message stream to its end, or until it has had a chunk of the type ``until``."""
+    parser, chunks = SseParser(), []
+    async for data in response.body_iterator:
+        chunks += parser.feed(data)
+        if any(chunk["type"] == until for chunk in chunks):
+            break
+    return chunks
 
 
-async def test_error_chunk_hides_exception_text(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with (
-            UIMessageStreams(client, READ_URL) as chats,
-            browser_for(make_app(chats, [model_response])) as browser,
-        ):
-            created = await browser.post("/api/chat", json={"id": chat})
-            model_response.emit({"type": "start"}, RuntimeError("the key sk-123 is wrong"))
-            start, error = await read_until_closed(client, stream_path(created))
-            assert (start, error["type"]) == ({"type": "start"}, "error")
-            assert "sk-123" not in error["errorText"]
+class Chat:
+    """One chat, as one backend serves it."""
+
+    def __init__(self, client: Client, helper: UIMessageStreams, tenant: str) -> None:
+        self.client, self.helper, self.tenant, self.id = client, helper, tenant, "chat"
+        self.prompt: list[Any] = []
+
+    async def send(self, messages: list[Any], source: FakeResponse | None = None, **fields: Any) -> Any:
+        def generate(prompt: list[Any]) -> FakeResponse:
+            self.prompt = prompt
+            return source or FakeResponse()
+
+        return await self.helper.send_response(self.id, {"messages": messages, **fields}, generate, tenant=self.tenant)
+
+    async def complete(self, messages: list[Any], *chunks: Any, **fields: Any) -> list[Any]:
+        """Send a request, wait for the end of its response, and return the stored messages."""
+        source = FakeResponse()
+        source.emit(*chunks, None)
+        await read_events(await self.send(messages, source, **fields))
+        return await self.messages()
+
+    async def messages(self) -> list[Any]:
+        return await self.helper.messages(self.id, tenant=self.tenant)
+
+    async def texts(self) -> list[str]:
+        return ["".join(part.get("text", "") for part in message["parts"]) for message in await self.messages()]
+
+    async def newest(self, field: str) -> Any:
+        return (await self.messages())[-1]["metadata"][field]
+
+    async def stream_sizes(self) -> list[int]:
+        return [listed.size_bytes async for listed in self.client.list(tenant_prefix(self.tenant))]
 
 
-@pytest.mark.parametrize("chunk", [{"at": date(2026, 1, 1)}, {"score": math.nan}])
-async def test_unserializable_chunk_ends_response(server: Server, chunk: dict[str, Any]) -> None:
-    """Regression: no error chunk was written, so readers waited forever."""
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with (
-            UIMessageStreams(client, READ_URL) as chats,
-            browser_for(make_app(chats, [model_response])) as browser,
-        ):
-            created = await browser.post("/api/chat", json={"id": chat})
-            model_response.emit({"type": "start"}, chunk)
-            start, error = await read_until_closed(client, stream_path(created))
-            assert (start, error["type"]) == ({"type": "start"}, "error")
-            assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
+@asynccontextmanager
+async def open_chat(server: Server, tenant: str = "", **options: Any) -> AsyncIterator[Chat]:
+    async with chat_client(server) as (client, name), UIMessageStreams(client, drain_timeout_s=0, **options) as helper:
+        yield Chat(client, helper, tenant or name)
 
 
-async def test_stop_aborts_older_concurrent_response(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        slow, fast = FakeResponse(), FakeResponse()
-        async with UIMessageStreams(client, READ_URL) as chats, browser_for(make_app(chats, [slow, fast])) as browser:
-            first, second = [await browser.post("/api/chat", json={"id": chat}) for _ in range(2)]
-            fast.emit(None)
-            assert await read_until_closed(client, stream_path(second)) == []
-            assert (await browser.get(f"/api/chat/{chat}/stream")).status_code == 204
-            await browser.post(f"/api/chat/{chat}/stop")
-            assert await read_until_closed(client, stream_path(first)) == [{"type": "abort"}]
+async def test_response_continues_after_disconnect_and_resumes(server: Server) -> None:
+    async with open_chat(server) as chat:
+        assert (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).status_code == 204
+        sent = await chat.send([user("a")], source := FakeResponse())
+        assert "no-transform" in sent.headers["cache-control"]
+        assert sent.headers["x-vercel-ai-ui-message-stream"] == "v1"
+        (start,) = await read_events(sent, until="start")
+        await sent.body_iterator.aclose()
+        resumed = await chat.helper.resume_response(chat.id, tenant=chat.tenant)
+        source.emit({"type": "start", "messageId": "other"}, *say("\ud83d", "\ude00"), {"type": "done"}, None)
+        chunks = await read_events(resumed)
+        assert {chunk["messageId"] for chunk in chunks if chunk["type"] == "start"} == {start["messageId"]}
+        assert [chunk["type"] for chunk in chunks[-3:]] == ["text-end", "message-metadata", "finish"]
+        assert await chat.texts() == ["a", "\U0001f600"]
 
 
-async def test_any_process_can_stop_response(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        stopped_locally, stopped_remotely = FakeResponse(), FakeResponse()
-        async with (
-            UIMessageStreams(client, READ_URL) as chats,
-            UIMessageStreams(client, READ_URL) as other_chats,
-            browser_for(make_app(chats, [stopped_locally, stopped_remotely])) as browser,
-            browser_for(make_app(other_chats, [])) as other_browser,
-        ):
-            for model_response, stopper in ((stopped_locally, browser), (stopped_remotely, other_browser)):
-                created = await browser.post("/api/chat", json={"id": chat})
-                model_response.emit({"type": "start"})
-                async for _ in client.stream(stream_path(created)).consume():
-                    break
-                assert (await stopper.post(f"/api/chat/{chat}/stop")).status_code == 204
-                model_response.emit({"type": "late"})
-                await model_response.ended.wait()
-                assert await read_until_closed(client, stream_path(created)) == [{"type": "start"}, {"type": "abort"}]
-            assert (await browser.post(f"/api/chat/{chat}/stop")).status_code == 204
+async def test_silent_response_gets_keep_alives(server: Server, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(vercel, "KEEP_ALIVE_INTERVAL_S", 0.2)
+    async with Client(target) as client, UIMessageStreams(client) as helper:
+        sent = await Chat(client, helper, target).send([user("a")], source := FakeResponse())
+        await read_events(sent, until="start")
+        assert await anext(sent.body_iterator) == b": keep-alive\n\n"
+        source.emit(*say("late"), None)
+        assert (await read_events(sent))[:3] == say("late")
 
 
-async def test_shutdown_writes_abort_chunk(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with (
-            UIMessageStreams(client, READ_URL, drain_timeout_s=0.1) as chats,
-            browser_for(make_app(chats, [model_response])) as browser,
-        ):
-            created = await browser.post("/api/chat", json={"id": chat})
-            model_response.emit({"type": "start"})
-        assert model_response.ended.is_set()
-        assert await read_until_closed(client, stream_path(created)) == [{"type": "start"}, {"type": "abort"}]
+@pytest.mark.parametrize("item", [RuntimeError("sk-123"), {"at": date(2026, 1, 1)}, {"score": math.nan}])
+async def test_failure_ends_response_with_generic_error(server: Server, item: Any) -> None:
+    async with open_chat(server) as chat:
+        sent = await chat.send([user("a")], source := FakeResponse())
+        source.emit(item)
+        assert "sk-123" not in (await read_events(sent))[-1]["errorText"]
+        assert await chat.newest("responseStatus") == "failed"
 
 
-async def test_await_mode_returns_final_offset(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        model_response.emit({"type": "start"}, {"type": "done"}, None)
-        async with (
-            UIMessageStreams(client, READ_URL) as chats,
-            browser_for(make_app(chats, [model_response], "await")) as browser,
-        ):
-            created = await browser.post("/api/chat", json={"id": chat})
-            assert created.status_code == 200
-            stored = await client.stream(stream_path(created)).read()
-            assert (stored.closed, stored.next_offset) == (True, created.json()["finalOffset"])
-            assert stored.json() == [{"type": "start"}]  # pydantic-ai's "done" chunk is dropped.
-
-
-@pytest.mark.parametrize("suffix", [":ä %41?#", "/a", "/../b", "\n"])
-async def test_any_chat_id_is_readable_and_separate(server: Server, suffix: str) -> None:
+@pytest.mark.parametrize("is_local", [True, False])
+async def test_stop_closes_silent_source_and_spares_next_response(server: Server, is_local: bool) -> None:
+    # With the long lease, no heartbeat tells the writer about the stop.
     async with (
-        chat_client(server) as (client, chat),
-        UIMessageStreams(client, f"{server.url}/v1/stream", drain_timeout_s=0) as chats,
-        httpx.AsyncClient() as browser,
+        open_chat(server, lease_duration_s=300 if is_local else 2) as chat,
+        open_chat(server, chat.tenant) as other,
     ):
-        created = await chats.ui_message_stream_response(chat + suffix, FakeResponse())
-        assert (await browser.get(created.headers["location"])).status_code == 200
-        assert (await chats.resume_response(chat + suffix)).status_code == 200
-        assert (await chats.resume_response(chat)).status_code == 204
+        stopper = chat.helper if is_local else other.helper
+        sent = await chat.send([user("a")], source := FakeResponse())
+        response_id = await chat.newest("responseId")
+        await stopper.stop_response(chat.id, response_id, tenant=chat.tenant)
+        await source.ended.wait()
+        assert (await read_events(sent))[-1] == {"type": "abort"}
+        await chat.send([user("b")])
+        assert (await stopper.stop_response(chat.id, response_id, tenant=chat.tenant)).status_code == 204
+        assert await chat.newest("responseStatus") == "streaming"
+
+
+@pytest.mark.parametrize("chunks", [[{**TOOL_CALL, "type": "tool-input-start"}], [TOOL_CALL, APPROVAL, None]])
+async def test_model_sees_result_for_abandoned_tool_call(server: Server, chunks: list[Any]) -> None:
+    async with open_chat(server) as chat:
+        sent = await chat.send([user("a")], source := FakeResponse())
+        source.emit(*chunks)
+        await read_events(sent, until="tool-input-start")
+        await chat.complete([user("b")])
+        assert chat.prompt[1]["parts"][0]["state"] == "output-error"
+        await read_events(sent)
+
+
+async def test_page_can_approve_once_and_cannot_change_call(server: Server) -> None:
+    async with open_chat(server) as chat:
+        page = await chat.complete([user("a")], TOOL_CALL, APPROVAL)
+        approval = {"id": "approval", "approved": True}
+        page[1]["parts"][0].update(state="approval-responded", approval=approval, input={"amount": 99})
+        await chat.complete(page, {"type": "tool-output-available", "toolCallId": "call", "output": "paid"})
+        (call,) = chat.prompt[1]["parts"]
+        assert (call["input"], call["approval"]) == ({"amount": 1}, approval)
+        assert (await chat.send(page)).status_code == 409
+        replay = (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).body
+        assert b"paid" in replay
+        assert b"tool-input-available" not in replay
+
+
+async def test_stale_page_does_not_erase_or_restore_messages(server: Server) -> None:
+    async with open_chat(server) as chat:
+        stale = await chat.complete([user("a")], *say("A"))
+        page = await chat.complete([*stale, user("b")], *say("B"))
+        known = [stale[1]["metadata"]["responseId"]]
+        assert (await chat.send(stale[:1], trigger="regenerate-message")).status_code == 409
+        assert (await chat.send([user("a", "edited")], messageId="a", knownResponseIds=known)).status_code == 409
+        await chat.complete([*stale, user("c")], *say("C"))
+        assert await chat.texts() == list("aAbBcC")
+        await chat.complete([user("a", "e")], *say("E"), messageId="a")
+        assert (await chat.send(page[:3], messageId="b")).status_code == 409
+        await chat.complete([*page[:3], user("d")], *say("D"))
+        assert await chat.texts() == list("eEdD")
+
+
+async def test_concurrent_sends_are_all_stored(server: Server) -> None:
+    async with open_chat(server) as chat, open_chat(server, chat.tenant) as other:
+        await asyncio.gather(*((chat, other)[index % 2].send([user(str(index))]) for index in range(6)))
+        assert sorted((await chat.texts())[::2]) == list("012345")
+        assert len(await chat.stream_sizes()) == 3
+
+
+async def test_request_with_lost_acknowledgement_is_stored_once(server: Server, monkeypatch: Any) -> None:
+    append = Stream.append
+
+    async def lose_acknowledgement(*arguments: Any, **options: Any) -> None:
+        await append(*arguments, **options)
+        raise OutcomeUnknownError("the leader has changed")
+
+    monkeypatch.setattr(Stream, "append", lose_acknowledgement)
+    async with open_chat(server) as chat:
+        await chat.complete([user("a")], *say("A"))
+        assert await chat.texts() == ["a", "A"]
+
+
+async def test_exhausted_quota_rejects_send_but_not_stop(server: Server, monkeypatch: Any) -> None:
+    async def reject(*_arguments: Any, **_options: Any) -> None:
+        raise OverloadedError("over quota", 60, is_over_quota=True)
+
+    async with open_chat(server) as chat:
+        sent = await chat.send([user("a")])
+        monkeypatch.setattr(Stream, "append", reject)
+        await chat.helper.stop_response(chat.id, await chat.newest("responseId"), tenant=chat.tenant)
+        assert (await read_events(sent))[-1] == {"type": "abort"}
+        assert (await chat.send([user("b")])).status_code == 429
+        assert len(await chat.stream_sizes()) == 2
+
+
+@pytest.mark.parametrize("is_continuation", [False, True])
+async def test_storage_grows_linearly(server: Server, is_continuation: bool) -> None:
+    async with open_chat(server) as chat:
+        page = await chat.complete([user("a")])
+        for index in range(10):
+            page = await chat.complete(page if is_continuation else [*page, user(str(index))], *say("x" * 10_000))
+        assert "".join(await chat.texts()).count("x") == 100_000
+        assert sum(await chat.stream_sizes()) < 125_000
 
 
 @pytest.mark.parametrize(
-    ("chunk", "last_message_id", "status"),
+    "body",
     [
-        ({"type": "start", "messageId": "answer"}, "question", 200),
-        ({"type": "start", "messageId": "answer"}, "answer", 204),
-        ({"type": "start"}, "question", 204),
-        (RuntimeError("no model"), "question", 200),
+        [],
+        {"messages": []},
+        {"messages": [user("a"), user("a")]},
+        {"messages": [user("a")], "messageId": []},
+        {"messages": [user("a") | {"parts": [{"type": "text"}]}]},
+        {"messages": [user("a") | {"parts": [{"type": "tool-pay"}]}]},
+        {"messages": [user("a") | {"metadata": math.nan}]},
+        {"messages": [user("a") | {"metadata": json.loads("[" * 200 + "]" * 200)}]},
     ],
 )
-async def test_replays_finished_response_that_page_lacks(
-    server: Server, chunk: Any, last_message_id: str, status: int
-) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        model_response.emit(chunk, None)
-        async with UIMessageStreams(client, READ_URL) as chats:
-            await chats.ui_message_stream_response(chat, model_response)
-        assert (await chats.resume_response(chat, last_message_id=last_message_id)).status_code == status
+async def test_invalid_request_stores_nothing(server: Server, body: Any) -> None:
+    async with open_chat(server) as chat:
+        sent = await chat.helper.send_response(chat.id, body, lambda _: FakeResponse(), tenant=chat.tenant)
+        assert (sent.status_code, await chat.stream_sizes()) == (400, [])
+
+
+@pytest.mark.parametrize("invalid_id", [None, "", "x" * 257])
+async def test_rejects_invalid_ids(server: Server, invalid_id: Any) -> None:
+    async with open_chat(server) as chat:
+        assert (await chat.helper.history_response(invalid_id, tenant=chat.tenant)).status_code == 400
+        assert (await chat.helper.stop_response(chat.id, invalid_id, tenant=chat.tenant)).status_code == 400
+
+
+async def test_lists_only_chats_of_tenant(server: Server) -> None:
+    ids = ["a", ":ä %41?#", "a/b", "..", "-", "\n", "hex~61"]
+    async with open_chat(server) as chat, open_chat(server, f"{chat.tenant}/chats") as other:
+        await other.complete([user("secret")])
+        for chat_id in ids:
+            chat.id = chat_id
+            await chat.complete([user("a", f"About {chat_id}")])
+        listed = await chat.helper.list_chats(tenant=chat.tenant)
+        assert {entry["id"]: entry["title"] for entry in listed} == {name: f"About {name}" for name in ids}
+        assert await chat.helper.messages(other.id, tenant=chat.tenant) == []
+
+
+async def test_changes_route_reports_next_response(server: Server) -> None:
+    async with open_chat(server, ttl_s=600) as chat:
+        await chat.complete([user("a")])
+        waiting = chat.helper.changes_response(chat.id, await chat.newest("responseId"), tenant=chat.tenant)
+        change, _ = await asyncio.gather(waiting, chat.complete([user("b")]))
+        assert json.loads(change.body) == {"responseId": await chat.newest("responseId")}
+
+
+async def test_shutdown_stops_response(server: Server) -> None:
+    async with open_chat(server) as other:
+        async with open_chat(server, other.tenant) as chat:
+            await chat.send([user("a")])
+        assert await other.newest("responseStatus") == "stopped"
 
 
 async def test_lease_ends_response_of_dead_writer(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
+    async with chat_client(server) as (client, tenant):
         async with Client(server.url) as dying_client:
-            chats = UIMessageStreams(dying_client, "", lease_duration_s=1, format_error=lambda error: error.code)
-            created = await chats.ui_message_stream_response(chat, FakeResponse())
-        chunks = await read_until_closed(client, created.headers["location"].removeprefix("/"))
-        assert chunks == [{"type": "error", "errorText": "lease_expired"}]
+            chats = UIMessageStreams(dying_client, lease_duration_s=1, format_error=lambda error: error.code)
+            body = {"messages": [user("a")]}
+            sent = await chats.send_response("chat", body, lambda _: FakeResponse(), tenant=tenant, read_url="")
+        chunks = await read_until_closed(client, sent.headers["location"].removeprefix("/"))
+        assert chunks[-1] == {"type": "error", "errorText": "lease_expired"}

@@ -15,9 +15,10 @@ async def test_error_does_not_reach_recreated_stream(server: Server, target: str
     async with chat_client(server) as (_, chat):
         model_response = FakeResponse()
         async with Client(target) as client:
-            async with UIMessageStreams(client, "") as chats, ChatSessions(client) as sessions:
+            async with UIMessageStreams(client) as chats, ChatSessions(client) as sessions:
                 if frontend == "vercel":
-                    created = await chats.ui_message_stream_response(chat, model_response)
+                    body = {"messages": [{"id": "question", "role": "user", "parts": []}]}
+                    created = await chats.send_response(chat, body, lambda _: model_response, tenant=chat, read_url="")
                     stream = client.stream(created.headers["location"].removeprefix("/"))
                 else:
                     await sessions.durable_chat_session_response(chat, [], model_response)

@@ -1,0 +1,50 @@
+export type Chat = {
+    id: string;
+    status: string;
+    messages: any[];
+    sendMessage: (message?: any, options?: any) => Promise<void>;
+    regenerate: (options?: any) => Promise<void>;
+    resumeStream: () => Promise<void>;
+    stop: () => Promise<void>;
+};
+export type SyncOptions = {
+    /**
+     * The base URL of the backend's routes. The default is `/api/chat`.
+     */
+    api?: string;
+    /**
+     * Sends the requests, for example with extra headers.
+     */
+    fetch?: typeof fetch;
+    /**
+     * Receives each failure that is being retried. By default, it is logged.
+     */
+    onRetry?: (error: unknown) => void;
+};
+/**
+ * The members of the AI SDK's `Chat` that `syncChat` uses.
+ * @typedef {object} Chat
+ * @property {string} id
+ * @property {string} status
+ * @property {any[]} messages
+ * @property {(message?: any, options?: any) => Promise<void>} sendMessage
+ * @property {(options?: any) => Promise<void>} regenerate
+ * @property {() => Promise<void>} resumeStream
+ * @property {() => Promise<void>} stop
+ */
+/**
+ * @typedef {object} SyncOptions
+ * @property {string} [api] The base URL of the backend's routes. The default is `/api/chat`.
+ * @property {typeof fetch} [fetch] Sends the requests, for example with extra headers.
+ * @property {(error: unknown) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
+ */
+/**
+ * Load a chat, and keep it up to date with other tabs and across broken connections.
+ *
+ * Meanwhile, `chat.stop()` stops the response on the server, and the server rejects an edit or a regeneration that
+ * would remove a response that this page has not shown.
+ * @param {Chat} chat
+ * @param {SyncOptions} [options]
+ * @returns {() => void} A function that ends the synchronization.
+ */
+export declare function syncChat(chat: Chat, { api, fetch, onRetry }?: SyncOptions): () => void;
