@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
+from datetime import UTC, datetime
 from typing import Self
 
 from durable_streams_client._internal import encoding
@@ -197,6 +198,26 @@ class Client:
         async with aclosing(PrefixFollower(self.session, prefix, offset).events()) as events:
             async for event in events:
                 yield event
+
+    async def revoke_tokens(self, subject: str, *, timeout_s: float | None = None) -> None:
+        """Revoke every token that was minted for a subject before this call, by this machine's clock.
+
+        Within five seconds, all nodes and gateways reject these tokens and end their live reads. A token that is
+        minted after the call works at once. Static tokens and the tokens of other issuers are not affected.
+
+        Args:
+            subject: The ``subject`` that was passed to ``tokens.mint``.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            BadRequestError: The subject is empty, or this machine's clock is off by more than five minutes.
+            PermissionDeniedError: The client's token has neither the ``revoke`` nor the ``admin`` scope.
+            OverloadedError: The revocation list is full.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The tokens may or may not be revoked. Repeat the call.
+        """
+        now_s = datetime.now(UTC).timestamp()
+        await self.session.transport.revoke_tokens(subject, now_s, self.session.timeout(timeout_s))
 
     async def aclose(self) -> None:
         """Close all connections. Calls in flight fail with ``ClientClosedError`` or ``OutcomeUnknownError``."""

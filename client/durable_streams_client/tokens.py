@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
-from durable_streams_proto.scopes import ADMIN, PROXY, WILDCARD, parse_path_scope
+from durable_streams_proto.scopes import PATHLESS_SCOPES, WILDCARD, parse_path_scope
 
 ISSUER = "durable-streams"
 """The ``iss`` claim of tokens that are signed with a cluster's own keys."""
@@ -52,8 +52,9 @@ def mint(
         create: The paths that the holder may create.
         subscribe: The paths that the holder may watch with subscriptions, which also require ``read``.
         allow: Further scopes in the auth file's syntax, with percent-encoded paths: ``delete:chats/42``,
-            ``list:chats/`` or ``admin``.
-        subject: The principal's name. Limits apply per subject, or per token if there is no subject.
+            ``list:chats/``, ``revoke`` or ``admin``.
+        subject: The principal's name. Limits apply per subject, or per token if there is no subject. Only a token
+            with a subject can be revoked, with ``Client.revoke_tokens``.
         ttl_s: The token's lifetime, in seconds.
 
     Returns:
@@ -72,12 +73,13 @@ def mint(
     if not scopes:
         raise ValueError("a token requires at least one scope")
     for scope in scopes:
-        if scope not in (ADMIN, PROXY):
+        if scope not in PATHLESS_SCOPES:
             parse_path_scope(scope)  # A node would ignore an invalid scope, because it may belong to another service.
     now_s = datetime.now(UTC).timestamp()
     claims = {"iss": ISSUER, "iat": int(now_s), "exp": int(now_s + ttl_s) + 1, "scope": " ".join(scopes)}
     if subject:
-        claims["sub"] = subject
+        # The fraction of a second tells a token from before a revocation from one that is minted right after it.
+        claims |= {"sub": subject, "iat": now_s}
     signing_input = f"{_encode_segment({'alg': 'HS256', 'typ': 'JWT'})}.{_encode_segment(claims)}"
     return f"{signing_input}.{_encode_base64url(hmac.digest(key.encode(), signing_input.encode(), hashlib.sha256))}"
 

@@ -6,7 +6,10 @@ from urllib.parse import unquote
 
 Operation = Literal["create", "append", "read", "delete", "list", "subscribe"]
 OPERATIONS: tuple[Operation, ...] = get_args(Operation)
-ALL, WILDCARD, ADMIN, PROXY = "all", "*", "admin", "proxy"
+ALL, WILDCARD, ADMIN, PROXY, REVOKE = "all", "*", "admin", "proxy", "revoke"
+PATHLESS_SCOPES = (ADMIN, PROXY, REVOKE)
+OPERATOR_SUBJECT = "operator"
+"""The subject of the ``admin`` tokens that commands mint for themselves."""
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
@@ -18,7 +21,9 @@ def parse_path_scope(text: str) -> tuple[tuple[str, ...], str]:
     """
     names, colon, encoded_path = text.partition(":")
     if not colon:
-        raise ValueError(f"invalid scope {text!r}: expected OPERATION:PATH (such as read:chats/), admin or proxy")
+        raise ValueError(
+            f"invalid scope {text!r}: expected OPERATION:PATH (such as read:chats/), admin, proxy or revoke"
+        )
     operations = tuple(OPERATIONS if names == ALL else names.split("+"))
     for name in operations:
         if name not in OPERATIONS:

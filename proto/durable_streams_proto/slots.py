@@ -20,6 +20,7 @@ MAX_SHARDS = 256
 
 DIRECTORY_STREAM = "__ds/directory"
 SIGNING_KEY_STREAM = "__ds/signing-keys"
+REVOCATION_STREAM = "__ds/revocations"
 
 
 def routing_key(path: str) -> str:
@@ -34,7 +35,7 @@ def routing_key(path: str) -> str:
 def slot_of(path: str) -> int:
     """Return the slot of ``path``: BLAKE2b of its routing key (8-byte digest, big-endian) modulo ``SLOTS``."""
     key = routing_key(path)
-    if key in (DIRECTORY_STREAM, SIGNING_KEY_STREAM):
+    if key in (DIRECTORY_STREAM, SIGNING_KEY_STREAM, REVOCATION_STREAM):
         return DIRECTORY_SLOT
     return int.from_bytes(blake2b(key.encode(), digest_size=8).digest(), "big") % SLOTS
 

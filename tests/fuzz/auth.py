@@ -9,7 +9,8 @@ from urllib.parse import unquote
 from durable_streams_cluster.api.validation import BadRequest, validate_path
 from durable_streams_cluster.auth.jwt_verifier import InvalidTokenError, unverified_issuer, verify
 from durable_streams_cluster.auth.policy import BUILTIN_ISSUER, Policy, parse
-from durable_streams_cluster.auth.scopes import ADMIN, PROXY, Scopes
+from durable_streams_cluster.auth.scopes import Scopes
+from durable_streams_proto.scopes import PATHLESS_SCOPES
 from tests.fuzz.assertions import assert_error_message
 
 NOW_S = 1_750_000_000
@@ -78,7 +79,7 @@ def check_scopes(data: bytes) -> None:
         return
     except BadRequest:
         return
-    if text in (ADMIN, PROXY):
+    if text in PATHLESS_SCOPES:
         assert not scopes.allows("read", path)
         return
     actions, _, resource = text.partition(":")

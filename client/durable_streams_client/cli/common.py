@@ -20,6 +20,7 @@ from durable_streams_client.client import Client
 from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.tls import Tls
 from durable_streams_common.parsing import split_address
+from durable_streams_proto.scopes import OPERATOR_SUBJECT
 
 TARGET_ENV = "DURABLE_STREAMS_TARGET"
 TOKEN_ENV = "DURABLE_STREAMS_TOKEN"  # noqa: S105  # the name of a variable, not a secret
@@ -130,7 +131,7 @@ def _operator_token(auth_file: str | None) -> Callable[[], str] | None:
         raise ValueError(f"environment {AUTH_FILE_ENV}: {auth_file}: {error.strerror}") from None
     except ValueError:
         return None  # The file has no signing key: this cluster uses an external token issuer.
-    return lambda: tokens.mint(key, allow=["all:*", "admin", "proxy"], subject="operator")
+    return lambda: tokens.mint(key, allow=["all:*", "admin", "proxy"], subject=OPERATOR_SUBJECT)
 
 
 # --- Running a command

@@ -1,4 +1,4 @@
-"""``durable-streams token mint``: sign an access token."""
+"""``durable-streams token``: mint and revoke access tokens."""
 
 import argparse
 import sys
@@ -8,6 +8,7 @@ from pathlib import Path
 from durable_streams_client import tokens
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.client import Client
 
 DEFAULT_FILE = "auth.toml"
 
@@ -18,21 +19,22 @@ examples:
   export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --append logs/ --ttl 12h)
 
 The signing key is in the cluster's auth file, which durable-streams secure creates. A path that ends with / matches
-every stream below it, and * alone matches all streams. A SCOPE is admin, proxy or OPERATION:PATH. The operations are
-create, append, read, delete, list, subscribe and all; join several with +, as in read+append:chats/.
+every stream below it, and * alone matches all streams. A SCOPE is admin, proxy, revoke or OPERATION:PATH. The
+operations are create, append, read, delete, list, subscribe and all; join several with +, as in read+append:chats/.
 
 exit codes: 0 success, 2 usage error or no signing key
 """
 _MINT = "Print a signed token. Its bearer has the given access until it expires. No node is contacted."
+_REVOKE = "Revoke all tokens that have been minted for a subject so far. Requires the revoke or admin scope."
 
 
 def register(root: CommandParser) -> None:
     """Add the ``token`` commands."""
-    root.add_command("token", "create access tokens", _configure)
+    root.add_command("token", "create and revoke access tokens", _configure)
 
 
 def _configure(parser: CommandParser) -> None:
-    parser.define(None, "Create access tokens.", _EPILOG)
+    parser.define(None, "Create and revoke access tokens.", _EPILOG)
     mint = parser.add_command("mint", "print a signed token")
     mint.define(_run, _MINT, _EPILOG)
     verbs = {"read": "reading", "append": "appending to", "create": "creating", "subscribe": "subscribing to"}
@@ -49,6 +51,14 @@ def _configure(parser: CommandParser) -> None:
         metavar="FILE",
         help=f"the cluster's auth file (default {common.AUTH_FILE_ENV}, else {DEFAULT_FILE})",
     )
+    revoke = parser.add_command("revoke", "revoke the minted tokens of a subject")
+    revoke.add_argument("subject", metavar="SUBJECT", help="the --subject of the tokens")
+    common.define_client_command(revoke, _revoke, _REVOKE, "examples:\n  durable-streams token revoke ann")
+
+
+async def _revoke(client: Client, options: argparse.Namespace) -> int:
+    await client.revoke_tokens(options.subject)
+    return common.EXIT_OK
 
 
 def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:

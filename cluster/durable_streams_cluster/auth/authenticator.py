@@ -1,6 +1,6 @@
 """Authentication: resolves request credentials to a principal.
 
-Results are cached until the token expires or the policy changes.
+Results are cached until the token expires, the policy changes or tokens of the same subject are revoked.
 """
 
 from collections import defaultdict
@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 from hashlib import sha256
 from typing import NamedTuple
 from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
 
 from durable_streams_cluster.auth.credential_ref import CredentialRef, fingerprint
 from durable_streams_cluster.auth.jwks import JwksCache
@@ -18,15 +20,17 @@ from durable_streams_cluster.auth.jwt_verifier import (
     unverified_issuer,
     verify,
 )
-from durable_streams_cluster.auth.policy import Issuer, Policy, PolicyEntry
+from durable_streams_cluster.auth.policy import BUILTIN_ISSUER, Issuer, Policy, PolicyEntry
 from durable_streams_cluster.auth.principal import NO_EXPIRY, PolicyEpoch, Principal, UsageCounters
 from durable_streams_cluster.auth.rate_limit import PrincipalLimits, RateLimiter
 from durable_streams_cluster.auth.revocation import RevocationMonitor
+from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, RevocationList, revocation_key
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unauthenticated
-from durable_streams_cluster.telemetry.metrics import Metric, counter
+from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
+from durable_streams_proto.scopes import OPERATOR_SUBJECT
 
 MAX_CACHED_PRINCIPALS = 10_000
 """Size of the principal cache. An evicted principal is authenticated again, which takes about 100 µs."""
@@ -51,11 +55,15 @@ class Authenticator:
         self._jwks = jwks
         self._clock = clock
         self._epoch = PolicyEpoch()
+        self._subject_epochs = WeakValueDictionary[str, PolicyEpoch]()
+        """The epochs of revocable tokens, by revocation key, so that a logout invalidates no other principal."""
         self._principals: dict[Credentials | CredentialRef, Principal] = {}
         self._rate_limiters = WeakValueDictionary[str, RateLimiter]()
         """The rate limiters that a principal or ``_depleted_limiters`` still refers to, by principal name."""
         self._depleted_limiters: list[RateLimiter] = []
         self.revocations = RevocationMonitor(self.resolve, supervisor)
+        self.revocation_list = RevocationList()
+        self.revocation_list.on_change += [self._end_subject_epochs, self.revocations.on_tokens_revoked]
         self.counters: defaultdict[str, UsageCounters] = defaultdict(UsageCounters)
         """Usage counters by policy entry. There are few entries, so their names are safe as metric labels."""
         self.on_change: list[Callable[[], None]] = []
@@ -65,6 +73,11 @@ class Authenticator:
         """Replace the policy. The new one also applies to principals that are already authenticated."""
         self._policy = policy
         self.invalidate_principals()
+
+    @property
+    def has_signing_key(self) -> bool:
+        """Whether the policy accepts minted tokens."""
+        return BUILTIN_ISSUER in self._policy.issuers
 
     @property
     def has_owner_quotas(self) -> bool:
@@ -80,7 +93,8 @@ class Authenticator:
         return self._policy.limits_for(owner)
 
     def collect_metrics(self) -> Iterator[Metric]:
-        """Yield usage counters, labelled with the name of the auth-file entry."""
+        """Yield the size of the revocation list, and usage counters by auth-file entry."""
+        yield gauge("revoked_subjects", "Entries in the token revocation list.", len(self.revocation_list.cutoffs))
         requests = {name: counters.requests for name, counters in self.counters.items()}
         yield counter("principal_requests", "Authenticated requests, by auth-file entry.", requests, "principal")
         append_bytes = {name: counters.append_bytes for name, counters in self.counters.items()}
@@ -91,10 +105,16 @@ class Authenticator:
     def invalidate_principals(self) -> None:
         """Invalidate all authenticated principals, so that each has to authenticate again."""
         self._epoch.has_ended, self._epoch = True, PolicyEpoch()
+        self._end_subject_epochs(ALL_SUBJECTS)
         self._clear_cache()
         self.revocations.on_policy_change()
         for callback in self.on_change:
             callback()
+
+    def _end_subject_epochs(self, key: str) -> None:
+        for affected in list(self._subject_epochs) if key == ALL_SUBJECTS else [key]:
+            if (epoch := self._subject_epochs.pop(affected, None)) is not None:
+                epoch.has_ended = True
 
     def cached_principal(self, credentials: Credentials) -> Principal | None:
         """Return the cached principal for these credentials, if it is still valid."""
@@ -106,7 +126,7 @@ class Authenticator:
 
         Raises:
             Unauthenticated: The credentials are missing or invalid.
-            Unavailable: The JWKS of the token's issuer cannot be loaded.
+            Unavailable: The JWKS of the token's issuer, or the revocation list, cannot be loaded.
         """
         principal = self.cached_principal(credentials)
         if principal is not None:
@@ -128,14 +148,14 @@ class Authenticator:
         """Return the principal that a previously authenticated credential has under the current policy.
 
         Expiry is not revocation, so the result never expires. Its scopes may have been reduced, and the caller must
-        check them again. It is valid until the next call of the ``on_change`` callbacks.
+        check them again. It is valid until it ``is_stale``.
 
         Raises:
-            Unauthenticated: The credential is revoked. Its entry, issuer, audience or signing key has been removed.
-            Unavailable: The JWKS of the credential's issuer cannot be loaded.
+            Unauthenticated: The credential is revoked, or its entry, issuer, audience or signing key was removed.
+            Unavailable: The JWKS of the credential's issuer, or the revocation list, cannot be loaded.
         """
         principal = self._principals.get(credential)
-        if principal is not None:
+        if principal is not None and not principal.is_stale:
             return principal
         epoch, entry = self._epoch, self._policy.entries.get(credential)
         principal = self._make_principal(entry) if entry is not None else await self._resolve_jwt(credential)
@@ -156,6 +176,7 @@ class Authenticator:
             scopes = issuer.scopes_for(credential.subject, claimed)
         except ValueError:
             return None
+        await self.revocation_list.check(credential)
         return self._make_jwt_principal(issuer, credential, scopes, NO_EXPIRY)
 
     async def _trusts_key(self, issuer: Issuer, key_fingerprint: str) -> bool:
@@ -199,6 +220,10 @@ class Authenticator:
         credential = CredentialRef(
             name, claims.key_fingerprint, claims.subject, claims.audiences, issuer.claim, claims.claimed_scopes
         )
+        if _is_revocable(issuer, claims):
+            key = revocation_key(claims.subject)
+            credential = replace(credential, revocation_key=key, issued_at_s=claims.issued_at_s)
+            await self.revocation_list.check(credential)
         return self._make_jwt_principal(issuer, credential, claims.scopes, claims.expires_at_ms)
 
     def _make_jwt_principal(
@@ -206,7 +231,9 @@ class Authenticator:
     ) -> Principal:
         name, counters = credential.principal, self.counters[issuer.name]
         limiter = self._get_rate_limiter(name, issuer.limits, scopes)
-        return Principal(scopes, self._epoch, counters, expires_at_ms, limiter, name=name, credential=credential)
+        key = credential.revocation_key
+        epoch = self._subject_epochs.setdefault(key, PolicyEpoch()) if key else self._epoch
+        return Principal(scopes, epoch, counters, expires_at_ms, limiter, name=name, credential=credential)
 
     async def _verify_jwt(self, token: str, issuer: Issuer) -> VerifiedClaims:
         if issuer.secrets:
@@ -232,6 +259,16 @@ class Authenticator:
         if limiter is None or limiter.limits != limits:
             limiter = self._rate_limiters[name] = RateLimiter(limits, self._clock.monotonic_ms())
         return limiter
+
+
+def _is_revocable(issuer: Issuer, claims: VerifiedClaims) -> bool:
+    """Return whether the revocation list applies to a token.
+
+    Gateways and the operator's commands must work while the list is unreachable, and after a user with the same name
+    has logged out.
+    """
+    is_operator = claims.scopes.is_admin and claims.subject == OPERATOR_SUBJECT
+    return issuer.name == BUILTIN_ISSUER and bool(claims.subject) and not (claims.scopes.is_gateway or is_operator)
 
 
 def _normalize_subject(subject: str) -> str:

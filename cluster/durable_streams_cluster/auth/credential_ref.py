@@ -22,6 +22,8 @@ class CredentialRef(msgspec.Struct, frozen=True, omit_defaults=True):
         audiences: The JWT's audiences that the issuer's policy entry accepted.
         claim: The name of the JWT claim that held ``claimed_scopes``.
         claimed_scopes: The scopes in that claim.
+        revocation_key: The subject's key in the revocation list. Empty if the list does not apply to the credential.
+        issued_at_s: The JWT's ``iat`` claim, in Unix seconds. 0 if it has none, or if the list does not apply.
     """
 
     principal: str
@@ -30,6 +32,8 @@ class CredentialRef(msgspec.Struct, frozen=True, omit_defaults=True):
     audiences: tuple[str, ...] = ()
     claim: str | None = None
     claimed_scopes: tuple[str, ...] = ()
+    revocation_key: str = ""
+    issued_at_s: float = 0.0
 
 
 ANONYMOUS = "anonymous"

@@ -62,6 +62,8 @@ class VerifiedClaims(NamedTuple):
     """The token's audiences that the policy accepts."""
     key_fingerprint: str
     """The fingerprint of the key that signed the token."""
+    issued_at_s: float
+    """The ``iat`` claim, in Unix seconds. 0 if it is missing or invalid, so that every revocation covers the token."""
 
 
 def parse_jwks(text: str | bytes, algorithms: Sequence[str]) -> tuple[PublicKey, ...]:
@@ -134,7 +136,8 @@ def verify(token: str, issuer: Issuer, keys: Sequence[PublicKey], now_ms: int) -
         scopes = issuer.scopes_for(subject, claimed)
     except ValueError as error:
         raise InvalidTokenError(f"cannot derive scopes from token: {error}") from None
-    return VerifiedClaims(subject, scopes, expires_at_s * 1000, claimed, audiences, key_fingerprint)
+    issued_at_s = _numeric_date(claims.get("iat")) or 0.0
+    return VerifiedClaims(subject, scopes, expires_at_s * 1000, claimed, audiences, key_fingerprint, issued_at_s)
 
 
 def _unverified_header(token: str) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
 from durable_streams_cluster.auth.rate_limit import RateLimiter
-from durable_streams_cluster.auth.scopes import ADMIN, ALL, PROXY, WILDCARD, Operation, Scopes, encode_path
+from durable_streams_cluster.auth.scopes import ADMIN, ALL, PROXY, REVOKE, WILDCARD, Operation, Scopes, encode_path
 from durable_streams_cluster.common.errors import Forbidden, Unauthenticated
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.common.text import truncate
@@ -17,9 +17,9 @@ MAX_QUOTED_SCOPE_CHARS = 1100
 """An error truncates a longer required scope. The limit fits the longest unescaped path."""
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, slots=True, weakref_slot=True)
 class PolicyEpoch:
-    """The period between two changes of the policy or of an issuer's keys."""
+    """The period between two changes of the policy, of an issuer's keys or of one subject's revocations."""
 
     has_ended: bool = False
     """Whether the principals authenticated in this epoch must authenticate again."""
@@ -60,7 +60,7 @@ class Principal:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the policy or an issuer's keys have changed since this principal was authenticated."""
+        """Whether the ``PolicyEpoch`` in which this principal was authenticated has ended."""
         return self._epoch.has_ended
 
     def is_valid(self, now_ms: int) -> bool:
@@ -118,6 +118,11 @@ class Principal:
         """Require the ``admin`` scope. Raises like ``check``."""
         if not self.scopes.is_admin:
             self._deny(ADMIN)
+
+    def check_revoke(self) -> None:
+        """Require the ``revoke`` or ``admin`` scope. Raises like ``check``."""
+        if not (REVOKE in self.scopes.texts or self.scopes.is_admin):
+            self._deny(REVOKE)
 
     def check_link(self) -> None:
         """Require the scopes of a gateway, whose requests are not authorized one by one. Raises like ``check``."""

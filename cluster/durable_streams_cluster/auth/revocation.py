@@ -4,6 +4,7 @@ After a policy change, the APIs ask live readers and streaming calls to reconnec
 continues without an error. That alone guarantees nothing: a call can be blocked on a slow client, and a download or an
 upstream request cannot reconnect. The monitor therefore checks every operation that is still running after
 ``GRACE_PERIOD_S``, and ends those that the policy no longer allows. The expiry of a token is not revocation.
+When a subject's tokens are revoked, the monitor checks only that subject's operations, and does so at once.
 See docs/operations/security.md#what-outlasts-a-credential.
 """
 
@@ -15,6 +16,7 @@ from typing import Any, TypeVar
 
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import Authorize, Principal
+from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
@@ -52,6 +54,8 @@ class RevocationMonitor:
         self._resolve = resolve
         self._supervisor = supervisor
         self._operations: dict[_Operation, None] = {}
+        self._by_subject: dict[str, dict[_Operation, None]] = {}
+        """The operations of revocable tokens, by revocation key."""
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -84,6 +88,8 @@ class RevocationMonitor:
         """Call ``on_revoked`` once if ``authorize`` fails under a later policy, unless the block has exited."""
         operation = _Operation(principal, authorize, on_revoked)
         self._operations[operation] = None
+        if key := principal.credential.revocation_key:
+            self._by_subject.setdefault(key, {})[operation] = None
         # The policy changed after authentication. The scheduled check may already have run, so check immediately.
         if principal.is_stale:
             self._spawn(self._check(operation))
@@ -91,6 +97,16 @@ class RevocationMonitor:
             yield
         finally:
             self._operations.pop(operation, None)
+            if key:
+                del self._by_subject[key][operation]
+                if not self._by_subject[key]:
+                    del self._by_subject[key]
+
+    def on_tokens_revoked(self, key: str) -> None:
+        """Check the operations of one revocation key, or of ``ALL_SUBJECTS``."""
+        keys = self._by_subject if key == ALL_SUBJECTS else [key]
+        if operations := [operation for affected in keys for operation in self._by_subject.get(affected, ())]:
+            self._spawn(self._check_each(operations))
 
     def on_policy_change(self) -> None:
         """Schedule a check of all operations. A pending check also covers this change."""
@@ -104,8 +120,10 @@ class RevocationMonitor:
 
     async def _check_all(self) -> None:
         self._timer = None
-        stale = [operation for operation in self._operations if operation.principal.is_stale]
-        for count, operation in enumerate(stale, 1):
+        await self._check_each([operation for operation in self._operations if operation.principal.is_stale])
+
+    async def _check_each(self, operations: list[_Operation]) -> None:
+        for count, operation in enumerate(operations, 1):
             self._spawn(self._check(operation))  # A separate task, so that a slow JWKS fetch delays no other check.
             if count % CHECKS_PER_SLICE == 0:
                 await asyncio.sleep(0)

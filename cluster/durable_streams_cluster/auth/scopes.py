@@ -1,7 +1,7 @@
 """Matching of scopes, the permissions of a principal.
 
-A scope is ``OPERATION+OPERATION:PATH``, ``admin`` or ``proxy``. Paths are percent-encoded as in a URL, so a scope has
-no spaces and a token's ``scope`` claim can hold a space-separated list of them (RFC 6749, section 3.3).
+A scope is ``OPERATION+OPERATION:PATH``, ``admin``, ``proxy`` or ``revoke``. Paths are percent-encoded as in a URL, so a
+scope has no spaces and a token's ``scope`` claim can hold a space-separated list of them (RFC 6749, section 3.3).
 
 ========================  ============================================================
 ``read:chats/42``         Exactly this stream.
@@ -10,6 +10,7 @@ no spaces and a token's ``scope`` claim can hold a space-separated list of them 
 ``all:__ds/``             The internal streams of gateways.
 ``admin``                 Cluster administration: membership and leadership.
 ``proxy``                 Requests to upstream servers, with stored responses.
+``revoke``                Revocation of the minted tokens of any subject.
 ========================  ============================================================
 """
 
@@ -17,13 +18,24 @@ from collections.abc import Iterable
 from urllib.parse import quote
 
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
-from durable_streams_proto.scopes import ADMIN, ALL, OPERATIONS, PROXY, WILDCARD, Operation, parse_path_scope
+from durable_streams_proto.scopes import (
+    ADMIN,
+    ALL,
+    OPERATIONS,
+    PATHLESS_SCOPES,
+    PROXY,
+    REVOKE,
+    WILDCARD,
+    Operation,
+    parse_path_scope,
+)
 
 __all__ = [
     "ADMIN",
     "ALL",
     "OPERATIONS",
     "PROXY",
+    "REVOKE",
     "WILDCARD",
     "Operation",
     "Scopes",
@@ -55,7 +67,7 @@ class Scopes:
         """Whether the principal may send requests through the proxy."""
         self.is_gateway = f"{ALL}:{RESERVED_PREFIX}" in self.texts
         """Whether the principal is a gateway, which acts on behalf of others and enforces their limits itself."""
-        parsed = [parse_path_scope(text) for text in self.texts if text not in (ADMIN, PROXY)]
+        parsed = [parse_path_scope(text) for text in self.texts if text not in PATHLESS_SCOPES]
         granted = {
             operation: [path for operations, path in parsed if operation in operations] for operation in OPERATIONS
         }
@@ -99,7 +111,7 @@ def filter_valid_scopes(texts: Iterable[str]) -> list[str]:
 
 def _is_valid_scope(text: str) -> bool:
     try:
-        return text in (ADMIN, PROXY) or bool(parse_path_scope(text))
+        return text in PATHLESS_SCOPES or bool(parse_path_scope(text))
     except ValueError:
         return False
 

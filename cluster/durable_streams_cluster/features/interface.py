@@ -35,6 +35,7 @@ class Context(Generic[C]):
     Attributes:
         config: The configuration of this process.
         streams: The stream service, which reaches all shards. It performs no authorization.
+        authenticator: Evaluates stored credentials against the current policy. None if authentication is disabled.
         clock: The source of wall-clock and monotonic time.
         rng: A cryptographically secure random number generator.
         metrics: The metrics of this process.
@@ -46,6 +47,7 @@ class Context(Generic[C]):
 
     config: C
     streams: StreamService
+    authenticator: Authenticator | None
     clock: Clock
     rng: Random
     metrics: Metrics
@@ -62,8 +64,6 @@ class NodeContext(Context[Config]):
     """The streams of this node's shard. With one shard, ``streams`` is the same object."""
     shards: ShardCalls
     group: GroupHandle
-    authenticator: Authenticator | None
-    """Evaluates stored credentials against the current policy. None if authentication is disabled."""
 
 
 @dataclass(frozen=True, kw_only=True)

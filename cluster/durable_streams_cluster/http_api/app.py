@@ -159,7 +159,8 @@ class HttpApp:
             streams=streams, serve_read=self._serve_inner_read, auth=auth, budget=budget, limits=limits, clock=clock
         )
         all_routes = [extension(self) for extension in extensions]
-        self._apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
+        apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
+        self._apis = {prefix: apis[prefix] for prefix in sorted(apis, key=len, reverse=True)}  # The longest one wins.
         self._views = {name: view for routes in all_routes for name, view in routes.views.items()}
         self._console = next((routes.console for routes in all_routes if routes.console is not None), None)
         descriptions = [routes.description for routes in all_routes]

@@ -9,6 +9,7 @@ from durable_streams_cluster.features.interface import Contribution, Feature, Ga
 _REGISTERED: tuple[str, ...] = (
     "durable_streams_cluster.features.console.wiring:FEATURE",
     "durable_streams_cluster.features.proxy.wiring:FEATURE",
+    "durable_streams_cluster.features.revocation.wiring:FEATURE",
     "durable_streams_cluster.features.state.wiring:FEATURE",
     "durable_streams_cluster.features.subscriptions.wiring:FEATURE",
     "durable_streams_cluster.features.yjs.wiring:FEATURE",

@@ -183,6 +183,7 @@ class Gateway:
             GatewayContext(
                 config=config,
                 control=control,
+                authenticator=security.authenticator,
                 streams=streams,
                 clock=clock,
                 rng=SystemRandom(),

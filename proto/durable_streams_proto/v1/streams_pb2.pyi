@@ -1761,3 +1761,46 @@ class Error(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Error: _TypeAlias = Error  # noqa: Y015
+
+@_typing.final
+class RevokeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    ISSUED_BEFORE_FIELD_NUMBER: _builtins.int
+    subject: _builtins.str
+    """The `sub` claim of the tokens."""
+    issued_before: _builtins.float
+    """Tokens with an earlier `iat` claim are revoked. Send the current time of the clock that mints them, in Unix seconds,
+    which also makes the request idempotent. It must be within five minutes of the server's time, which is the default.
+    """
+    def __init__(
+        self,
+        *,
+        subject: _builtins.str = ...,
+        issued_before: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_issued_before", b"_issued_before", "issued_before", b"issued_before"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_issued_before", b"_issued_before", "issued_before", b"issued_before", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__issued_before: _TypeAlias = _typing.Literal["issued_before"]  # noqa: Y015
+    _WhichOneofArgType__issued_before: _TypeAlias = _typing.Literal["_issued_before", b"_issued_before"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__issued_before) -> _WhichOneofReturnType__issued_before | None: ...
+
+Global___RevokeRequest: _TypeAlias = RevokeRequest  # noqa: Y015
+
+@_typing.final
+class RevokeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeResponse: _TypeAlias = RevokeResponse  # noqa: Y015

@@ -659,3 +659,79 @@ class Streams(object):
             timeout,
             metadata,
             _registered_method=True)
+
+
+class TokensStub(object):
+    """Manages the tokens that are minted with the deployment's signing key.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Revoke = channel.unary_unary(
+                '/durable_streams.v1.Tokens/Revoke',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.RevokeRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.RevokeResponse.FromString,
+                _registered_method=True)
+
+
+class TokensServicer(object):
+    """Manages the tokens that are minted with the deployment's signing key.
+    """
+
+    def Revoke(self, request, context):
+        """Revokes the tokens of a subject on every node and gateway within five seconds. Requires the `revoke` or `admin` scope.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_TokensServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Revoke': grpc.unary_unary_rpc_method_handler(
+                    servicer.Revoke,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.RevokeRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.RevokeResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'durable_streams.v1.Tokens', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('durable_streams.v1.Tokens', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Tokens(object):
+    """Manages the tokens that are minted with the deployment's signing key.
+    """
+
+    @staticmethod
+    def Revoke(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Tokens/Revoke',
+            durable__streams__proto_dot_v1_dot_streams__pb2.RevokeRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.RevokeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

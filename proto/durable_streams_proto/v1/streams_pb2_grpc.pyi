@@ -335,3 +335,34 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         """
 
 def add_StreamsServicer_to_server(servicer: StreamsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class TokensStub:
+    """Manages the tokens that are minted with the deployment's signing key."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> TokensAsyncStub: ...
+    Revoke: _grpc.UnaryUnaryMultiCallable[_streams_pb2.RevokeRequest, _streams_pb2.RevokeResponse]
+    """Revokes the tokens of a subject on every node and gateway within five seconds. Requires the `revoke` or `admin` scope."""
+
+@_typing.type_check_only
+class TokensAsyncStub(TokensStub):
+    """Manages the tokens that are minted with the deployment's signing key."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Revoke: _aio.UnaryUnaryMultiCallable[_streams_pb2.RevokeRequest, _streams_pb2.RevokeResponse]  # type: ignore[assignment]
+    """Revokes the tokens of a subject on every node and gateway within five seconds. Requires the `revoke` or `admin` scope."""
+
+class TokensServicer(metaclass=_abc_1.ABCMeta):
+    """Manages the tokens that are minted with the deployment's signing key."""
+
+    @_abc_1.abstractmethod
+    def Revoke(
+        self,
+        request: _streams_pb2.RevokeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.RevokeResponse, _abc.Awaitable[_streams_pb2.RevokeResponse]]:
+        """Revokes the tokens of a subject on every node and gateway within five seconds. Requires the `revoke` or `admin` scope."""
+
+def add_TokensServicer_to_server(servicer: TokensServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

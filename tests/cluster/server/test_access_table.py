@@ -234,6 +234,7 @@ HTTP: Mapping[str, Row] = {
     "subscription.ack": Row(worker("ack"), SUBSCRIBE, setup=claimed),
     "subscription.release": Row(worker("release"), SUBSCRIBE, setup=claimed),
     "subscription.keys": Row(http("GET /v1/stream/__ds/jwks.json"), None),
+    "tokens.revoke": Row(http("POST /v1/stream/__ds/revoke-tokens", json={"subject": "ann"}), "admin", [BYTE_RATE]),
     "whoami": Row(http("GET /v1/whoami"), ""),
     "admin.status": Row(http("GET /v1/admin/status"), "admin"),
     # The node has no peers.
@@ -324,6 +325,7 @@ RPCS: Mapping[str, Row] = {
     "Streams.WatchPrefix": Row(lambda t: t.rpc("Streams.WatchPrefix", prefix=f"{t.name}/"), "list", [LIVE_READS]),
     "Streams.WatchTopology": Row(rpc("Streams.WatchTopology"), ""),
     "Streams.Link": Row(rpc("Streams.Link"), "", allowed="PERMISSION_DENIED"),
+    "Tokens.Revoke": Row(rpc("Tokens.Revoke", subject="ann"), "admin", [BYTE_RATE]),
     "Admin.Status": Row(rpc("Admin.Status"), "admin"),
     "Admin.Usage": Row(rpc("Admin.Usage"), "admin"),
     "Admin.Diagnose": Row(rpc("Admin.Diagnose"), "admin"),

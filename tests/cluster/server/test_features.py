@@ -21,12 +21,14 @@ TIMEOUT_S = 60
 PROBES = {
     "console": ("GET", "/console/", 200, 404),
     "proxy": ("POST", "/v1/proxy", 401, 404),
+    "revocation": ("POST", "/v1/stream/__ds/revoke-tokens", 400, 404),
     "state": ("GET", "/v1/stream/rows?view=state", 200, 400),
     "subscriptions": ("GET", "/v1/stream/__ds/subscriptions", 200, 404),
     "yjs": ("PUT", "/v1/yjs/notes/docs/{name}", 201, 404),
 }
 ROUTES = {
     "proxy": "proxy.create",
+    "revocation": "tokens.revoke",
     "state": "view.state",
     "subscriptions": "subscription.list",
     "yjs": "yjs.document.put",

@@ -47,7 +47,7 @@ from durable_streams_client.types import (
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
-from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
+from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub, TokensStub
 
 if TYPE_CHECKING:
     from durable_streams_proto.v1.streams_pb2_grpc import StreamsAsyncStub
@@ -149,6 +149,12 @@ class GrpcTransport:
         if request.is_heartbeat:
             return self._send_heartbeat(request, timeout_s)
         return self._writers.writer_for(request.path).send(request, timeout_s)
+
+    async def revoke_tokens(self, subject: str, issued_before_s: float, timeout_s: float) -> None:
+        """Call ``Tokens.Revoke``."""
+        request = pb.RevokeRequest(subject=subject, issued_before=issued_before_s)
+        kind = RequestKind.DEDUPLICATED_WRITE
+        await self._invoke(lambda target: TokensStub(self._channel(target)).Revoke, request, timeout_s, kind)
 
     async def _send_heartbeat(self, request: RenewLeaseRequest, timeout_s: float) -> int:
         # A heartbeat stores nothing, so the retry rules of a read apply.

@@ -15,6 +15,7 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.types import Token
 
 DEFAULT_BASE_PATH = "/v1/stream"
+REVOKE_PATH = "__ds/revoke-tokens"
 RESERVED_PREFIX = "__ds/"
 """The path prefix of the subscription API, relative to the base URL."""
 WRITE_METHODS = ("POST", "PUT", "PATCH", "DELETE")
@@ -428,7 +429,7 @@ def is_subscription_client_error(path: str, status: int) -> bool:
 
     The transport returns such a response instead of raising, so that ``HttpSubscriptions`` can decode the error.
     """
-    return path.startswith(RESERVED_PREFIX) and 400 <= status < 500 and status not in (408, 429)
+    return path.startswith(RESERVED_PREFIX) and path != REVOKE_PATH and 400 <= status < 500 and status not in (408, 429)
 
 
 def decode_error(response: Response, method: str, path: str, request_headers: Headers) -> DurableStreamError:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Mapping
 from dataclasses import replace
@@ -207,6 +208,12 @@ class HttpTransport:
         headers = codec.replace_metadata_headers(request)
         response = await self._request("PATCH", request.path, loop_time() + timeout_s, headers)
         return response.require_header("stream-metadata-version")
+
+    async def revoke_tokens(self, subject: str, issued_before_s: float, timeout_s: float) -> None:
+        """Send a POST to the revocation route."""
+        headers = [(b"content-type", b"application/json")]
+        body = json.dumps({"subject": subject, "issued_before": issued_before_s}).encode()
+        await self._request("POST", codec.REVOKE_PATH, loop_time() + timeout_s, headers, body, is_deduplicated=True)
 
     async def renew_lease(self, request: RenewLeaseRequest, timeout_s: float) -> int:
         """Send a PATCH with ``Stream-Lease``."""

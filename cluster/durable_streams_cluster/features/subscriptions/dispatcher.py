@@ -16,6 +16,7 @@ from typing import NamedTuple, Protocol
 from durable_streams_client.types import DeliveryFailure
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.fairness import current_principal
@@ -217,6 +218,14 @@ class WakeDispatcher:
         """Make every dispatch task check its credentials again."""
         for state in self._active.values():
             state.changed.set()
+
+    def on_tokens_revoked(self, key: str) -> None:
+        """Make the dispatch tasks that depend on a revocation key check their credentials again."""
+        for subscription, state in self._active.items():
+            definition, wake = subscription.definition, subscription.lease.wake
+            credentials = (definition.credential if definition else None, wake.claimant if wake else None)
+            if any(each is not None and key in (each.revocation_key, ALL_SUBJECTS) for each in credentials):
+                state.changed.set()
 
     def _collect_metrics(self) -> Iterator[Metric]:
         subscriptions = self._index.by_name.values()

@@ -75,6 +75,7 @@ class SubscriptionComponents:
         )
         if context.authenticator is not None:
             context.authenticator.on_change.append(wake_dispatcher.on_policy_change)
+            context.authenticator.revocation_list.on_change.append(wake_dispatcher.on_tokens_revoked)
         self.api: SubscriptionApi = LocalSubscriptions(
             service=service,
             authorizer=authorizer,
