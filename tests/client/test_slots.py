@@ -28,7 +28,7 @@ def test_routing_key_ends_before_first_dash_segment(path: str, key: str) -> None
     assert routing_key(path) == key
 
 
-@pytest.mark.parametrize("path", [slots.DIRECTORY_STREAM, slots.SIGNING_KEY_STREAM])
+@pytest.mark.parametrize("path", [slots.DIRECTORY_STREAM, slots.SIGNING_KEY_STREAM, slots.REVOCATION_STREAM])
 def test_deployment_streams_are_on_shard_zero(path: str) -> None:
     assert slot_of(path) == slots.DIRECTORY_SLOT
     assert SlotMap.even(7).shard_of(path) == 0

@@ -174,6 +174,7 @@ async def test_mount_describes_its_url_and_only_what_it_serves(settings: dict[st
     assert [tag["name"] for tag in document["tags"]] == [
         "Streams",
         "General",
+        "Tokens",
         "Subscriptions",
         "Yjs",
         "Caller",

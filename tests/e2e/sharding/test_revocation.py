@@ -1,0 +1,126 @@
+"""Logout on three nodes with two shards and a gateway."""
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+
+import httpx
+import pytest
+
+from durable_streams_client import Client, errors, tokens
+from tests.support.cluster_process import LocalCluster, kill, running_cluster
+from tests.support.gateway_process import GatewayServer
+from tests.support.multiplex import URL as MULTIPLEX_URL
+from tests.support.server_process import LOOPBACK, free_ports, running
+
+pytestmark = [pytest.mark.nightly(part="sharding"), pytest.mark.loop("asyncio", timeout_s=180)]
+
+KEY = "5a" * 32
+DOCUMENT = "/v1/yjs/app/docs/d"
+DEADLINE_S = 5
+
+
+class Deployment:
+    def __init__(self, cluster: LocalCluster, gateway: GatewayServer, gateway_target: str) -> None:
+        self.cluster, self.gateway, self.gateway_target = cluster, gateway, gateway_target
+        self.paths = [cluster.path_on(shard, "chats/c") for shard in (0, 1)]
+
+
+@pytest.fixture
+def deployment(tmp_path: Path) -> Iterator[Deployment]:
+    auth_file, grpc = tmp_path / "auth.toml", f"{LOOPBACK}:{free_ports(1)[0]}"
+    auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
+    with running_cluster(3, tmp_path / "cluster", shards=2, auth_file=str(auth_file)) as cluster:
+        gateway = GatewayServer(tmp_path / "gateway", cluster.targets, ["--auth-file", str(auth_file), "--grpc", grpc])
+        with running(gateway):
+            yield Deployment(cluster, gateway, grpc)
+
+
+class User:
+    """A subject with live reads. Each task in ``reads`` ends when the server ends its read."""
+
+    def __init__(self, stack: AsyncExitStack, subject: str) -> None:
+        self._stack = stack
+        self.token = tokens.mint(KEY, allow=["all:*"], subject=subject)
+        self.http = httpx.AsyncClient(headers={"authorization": f"Bearer {self.token}"}, timeout=60, trust_env=False)
+        stack.push_async_callback(self.http.aclose)
+        self.reads: list[asyncio.Task[None]] = []
+
+    async def read_sse(self, url: str, body: object = None) -> None:
+        response = await self._stack.enter_async_context(self.http.stream("POST" if body else "GET", url, json=body))
+        assert response.status_code == 200, url
+
+        async def drain() -> None:
+            with suppress(httpx.TransportError):
+                await response.aread()
+
+        self._add(asyncio.create_task(drain()))
+
+    async def follow(self, target: str, path: str) -> None:
+        """Follow a stream with the SDK, which uses long polls if the target is a URL."""
+        client = await self._stack.enter_async_context(Client(target, token=self.token))
+        messages = aiter(client.stream(path).follow())
+        await anext(messages)
+
+        async def expect_rejection() -> None:
+            with pytest.raises(errors.AuthenticationError, match="revoked"):
+                await anext(messages)
+
+        self._add(asyncio.create_task(expect_rejection()))
+
+    def _add(self, read: asyncio.Task[None]) -> None:
+        self.reads.append(read)
+        self._stack.callback(read.cancel)
+
+    async def read_everywhere(self, deployment: Deployment) -> None:
+        cluster = deployment.cluster
+        for url in (*cluster.urls, deployment.gateway.url):
+            await self.read_sse(url + MULTIPLEX_URL, {"prefixes": [{"url": "chats/"}]})
+            await self.read_sse(f"{url}{DOCUMENT}?offset=-1&live=sse")
+            await self.read_sse(f"{url}{DOCUMENT}?awareness=default&offset=now&live=sse")
+            for path in deployment.paths:
+                await self.read_sse(f"{url}/v1/stream/{path}?offset=-1&live=sse")
+                await self.follow(url, path)
+        for shard, path in enumerate(deployment.paths):
+            for target in (
+                deployment.gateway_target,
+                *(cluster.address(name, "grpc", shard) for name in cluster.names),
+            ):
+                await self.follow(target, path)
+
+
+async def test_logout_ends_live_reads_everywhere(deployment: Deployment) -> None:
+    cluster, gateway, loop = deployment.cluster, deployment.gateway, asyncio.get_running_loop()
+    token, whoami = tokens.mint(KEY, allow=["revoke"]), f"{gateway.url}/v1/whoami"
+    async with AsyncExitStack() as stack:
+        backend = await stack.enter_async_context(Client(gateway.url, token=token))
+        ann, bob = User(stack, "ann"), User(stack, "bob")
+        (await ann.http.put(gateway.url + DOCUMENT)).raise_for_status()
+        for path in deployment.paths:
+            (await ann.http.put(gateway.stream(path), json=["hello"])).raise_for_status()
+        await asyncio.gather(ann.read_everywhere(deployment), bob.read_everywhere(deployment))
+        assert not any(read.done() for read in ann.reads)
+
+        started_s = loop.time()
+        await backend.revoke_tokens("ann")
+        returning = User(stack, "ann")
+        await asyncio.wait_for(asyncio.gather(*ann.reads), DEADLINE_S)
+        print(f"{len(ann.reads)} live reads ended after {loop.time() - started_s:.2f} s")
+        assert not any(read.done() for read in bob.reads)
+
+        # An election on shard 0 neither ends a read on shard 1 nor prevents the next logout.
+        await returning.read_sse(f"{gateway.stream(deployment.paths[1])}?offset=-1&live=sse")
+        kill(cluster.shard_pids(0)[cluster.leader(0)])
+        command = ["token", "revoke", "bob", "--target", ",".join(cluster.targets), "--token", token]
+        await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "durable_streams_cluster", *command], check=True)
+        started_s = loop.time()
+        await asyncio.wait_for(asyncio.gather(*bob.reads), 60)  # Some clients wait for the killed process to restart.
+        print(f"after an election: {loop.time() - started_s:.2f} s")
+        assert not returning.reads[0].done()
+
+        await asyncio.to_thread(gateway.kill)
+        await asyncio.to_thread(gateway.start)
+        assert [(await user.http.get(whoami)).status_code for user in (ann, bob, returning)] == [401, 401, 200]
