@@ -123,6 +123,7 @@ nav:
       - reference/limits.md
       - reference/metrics.md
       - reference/grpc.md
+      - reference/ai-sdk.md
       - reference/ai-providers.md
       - reference/postgres-types.md
       - Python SDK:

@@ -42,7 +42,7 @@ export type SyncOptions = {
  * Load a chat, and keep it up to date with other tabs and across broken connections.
  *
  * Meanwhile, `chat.stop()` stops the response on the server, and the server rejects an edit or a regeneration that
- * would remove a response that this page has not shown.
+ * would remove a message that this page has not shown.
  * @param {Chat} chat
  * @param {SyncOptions} [options]
  * @returns {() => void} A function that ends the synchronization.

@@ -28,7 +28,7 @@ const PENDING_TOOL_STATES = ["input-available", "approval-requested"];
  * Load a chat, and keep it up to date with other tabs and across broken connections.
  *
  * Meanwhile, `chat.stop()` stops the response on the server, and the server rejects an edit or a regeneration that
- * would remove a response that this page has not shown.
+ * would remove a message that this page has not shown.
  * @param {Chat} chat
  * @param {SyncOptions} [options]
  * @returns {() => void} A function that ends the synchronization.
@@ -37,7 +37,9 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   const controller = new AbortController();
   const { signal } = controller;
   const { sendMessage, regenerate, stop } = chat;
-  const isBusy = () => chat.status === "submitted" || chat.status === "streaming";
+  /** The number of the user's requests in flight. If two overlap, `chat.status` is ready when the first one ends. */
+  let requestCount = 0;
+  const isBusy = () => requestCount > 0 || chat.status === "submitted" || chat.status === "streaming";
   const storedIds = new Set();
   /** The ID of the newest response that the backend has announced. */
   let announcedId = "";
@@ -77,29 +79,37 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     if (signal.aborted || isBusy() || chat.messages.at(-1) !== before.lastMessage) return;
     for (const message of messages) storedIds.add(message.id);
     const newest = messages.at(-1);
-    // A replay executes the client tools that were pending when the page was closed.
-    const needsResume = isStreaming(newest) || (!loaded && newest?.parts.some(isPendingTool));
+    // A replay executes the client tools that were pending when the page was closed. It also replaces an outdated
+    // error, such as the rejection of a tool result that another tab has sent first.
+    const shownId = before.lastMessage?.metadata?.responseId;
+    const hasOutdatedError = chat.status === "error" && shownId && shownId !== newest?.metadata.responseId;
+    const needsResume = isStreaming(newest) || hasOutdatedError || (!loaded && newest?.parts.some(isPendingTool));
     keepUnsentAnswers(newest, before.lastMessage);
     // A message whose request has failed stays on the page, so that `regenerate()` can send it again.
     const unsent = chat.messages.filter((message) => message.role === "user" && !storedIds.has(message.id));
-    chat.messages = chat.status === "error" && unsent.includes(before.lastMessage) ? [...messages, ...unsent] : messages;
+    if (chat.status === "error" && unsent.includes(before.lastMessage)) messages.push(...unsent);
+    chat.messages = messages;
     loaded = { ...before, lastMessage: chat.messages.at(-1) };
     if (!needsResume) return;
     await chat.resumeStream();
     if (chat.status === "error" && isStreaming(chat.messages.at(-1))) throw new Error("failed to resume the response");
   }
 
-  /** @param {{body?: object}} [options] */
-  function withKnownResponses(options) {
-    const knownResponseIds = chat.messages.flatMap((message) => message.metadata?.responseId ?? []);
-    return { ...options, body: { ...options?.body, knownResponseIds } };
+  /**
+   * @param {(options: object) => Promise<void>} send
+   * @param {{body?: object}} [options]
+   */
+  function submit(send, options) {
+    const knownIds = chat.messages.flatMap(({ id, metadata }) => [id].concat(metadata?.responseId ?? []));
+    requestCount++;
+    return send({ ...options, body: { ...options?.body, knownIds } }).finally(() => requestCount--);
   }
 
-  chat.sendMessage = (message, options) => sendMessage(message, withKnownResponses(options));
-  chat.regenerate = (options) => regenerate(withKnownResponses(options));
+  chat.sendMessage = (message, options) => submit((extended) => sendMessage(message, extended), options);
+  chat.regenerate = (options) => submit(regenerate, options);
   chat.stop = async () => {
     // The response's ID arrives with the headers of the request that has started it.
-    while (chat.status === "submitted" && !chat.messages.some(isStreaming)) await sleep(CHECK_INTERVAL_MS);
+    while (chat.status === "submitted" && !isStreaming(chat.messages.at(-1))) await sleep(CHECK_INTERVAL_MS);
     const responseId = chat.messages.filter(isStreaming).at(-1)?.metadata.responseId;
     await Promise.all([stop(), responseId && request(`/stop?response_id=${responseId}`, "POST")]);
   };

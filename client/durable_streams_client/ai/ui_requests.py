@@ -27,8 +27,8 @@ def validate_request(body: Any) -> None:
         raise RequestError('"messages" must be a non-empty array of UI messages, each with "id", "role" and "parts"')
     if len({message["id"] for message in messages}) < len(messages):
         raise RequestError("each message must have a different ID")
-    if not isinstance(body.get("messageId"), str | None) or not isinstance(body.get("knownResponseIds", []), list):
-        raise RequestError('"messageId" must be a string, and "knownResponseIds" must be an array')
+    if not isinstance(body.get("messageId"), str | None) or not isinstance(body.get("knownIds", []), list):
+        raise RequestError('"messageId" must be a string, and "knownIds" must be an array')
     if _exceeds_depth(body, MAX_DEPTH):
         raise RequestError(f"the request must not be nested more than {MAX_DEPTH} levels deep")
     try:
@@ -101,8 +101,9 @@ def _rewind(messages: list[Message], body: Chunk) -> str:
     _require_current(messages[end - 1]["role"] == "user")
     _require_current({message["id"] for message in body["messages"]}.issuperset(_user_ids(messages[:end])))
     # The page has removed the later messages before sending, so the request does not show which of them it has seen.
-    if "knownResponseIds" in body:
-        _require_current(all(_response_id(answer) in body["knownResponseIds"] for answer in answers))
+    if "knownIds" in body:
+        removed_ids = {*_user_ids(messages[end:]), *map(_response_id, answers)}
+        _require_current(removed_ids.issubset(map(str, body["knownIds"])))
     if target_id is None:  # The page regenerates the turn that is its last one.
         _require_current(not _user_ids(messages[end:]))
     elif body.get("trigger") != "regenerate-message":

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from http import HTTPStatus
 from typing import Any, Literal
 from urllib.parse import quote
-from uuid import uuid4
+from uuid import UUID, uuid4, uuid5
 
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
@@ -172,7 +172,8 @@ class UIMessageStreams(ChatBackend):
             replay = [*replay_chunks(chat.messages[-1], sdk_version), chat.terminal]
             if read_url is None:
                 return Response(_encode_events(replay) + _DONE_EVENT, 200, SSE_HEADERS, "text/event-stream")
-            response = chat.response(uuid4().hex)
+            # All loads of the page share one stream.
+            response = chat.response(uuid5(UUID(chat.response_ids[-1]), str(sdk_version)).hex)
             await response.create(
                 ttl_s=REPLAY_TTL_S, body=encode_chunks(replay), closed=True, timeout_s=WRITE_TIMEOUT_S
             )

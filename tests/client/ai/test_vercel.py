@@ -165,7 +165,7 @@ async def test_stale_page_does_not_erase_or_restore_messages(server: Server) -> 
         page = await chat.complete([*stale, user("b")], *say("B"))
         known = [stale[1]["metadata"]["responseId"]]
         assert (await chat.send(stale[:1], trigger="regenerate-message")).status_code == 409
-        assert (await chat.send([user("a", "edited")], messageId="a", knownResponseIds=known)).status_code == 409
+        assert (await chat.send([user("a", "edited")], messageId="a", knownIds=known)).status_code == 409
         await chat.complete([*stale, user("c")], *say("C"))
         assert await chat.texts() == list("aAbBcC")
         await chat.complete([user("a", "e")], *say("E"), messageId="a")

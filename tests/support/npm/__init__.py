@@ -99,12 +99,14 @@ def workspace(*sources: Path, project: Path = HERE) -> Iterator[Path]:
         yield Path(folder)
 
 
-def run_script(script: Path, arguments: Sequence[str], timeout_s: float = 60, project: Path = HERE) -> str:
+def run_script(
+    script: Path, arguments: Sequence[str], timeout_s: float = 60, project: Path = HERE, *, imports: Sequence[Path] = ()
+) -> str:
     """Run a script in Node.js and return its output. On failure, raise AssertionError with the output.
 
-    The script can import ``JS_MODULE`` from its own directory.
+    The script can import ``imports`` and the modules of ``client/js`` from its own directory.
     """
-    with workspace(script, JS_MODULE, project=project) as folder:
+    with workspace(script, *imports, *JS_MODULE.parent.glob("*.js"), project=project) as folder:
         command = [*commands()[0], str(folder / script.name), *arguments]
         try:
             result = subprocess.run(

@@ -1,0 +1,1 @@
+"""The backend and the pages of ``test_ai_sdk.py``."""

@@ -1,0 +1,152 @@
+"""A backend process with a scripted model. Usage: python -m MODULE GRPC_TARGET READ_URL SIGNING_KEY
+
+A user's message is ``KIND ENDING NUMBER``. The kind selects a text answer, a tool call or a recorded provider stream.
+The ending says what happens halfway through the answer.
+"""
+
+import asyncio
+import json
+import logging
+import sys
+from collections.abc import AsyncIterator
+from typing import Any
+from uuid import uuid4
+
+from fastapi import FastAPI, Request
+from pydantic_ai import Agent, CallDeferred, DeferredToolRequests
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.ui.vercel_ai import VercelAIAdapter
+from starlette.responses import Response
+
+from durable_streams_client import Client, tokens
+from durable_streams_client.ai import UIMessageStreams, tenant_prefix, ui_message_chunks
+from tests.client.ai.corpus import STREAMS
+from tests.support.asgi_server import serving
+
+TENANT = "alice"
+RECORDINGS = {stream.name: stream.events for stream in STREAMS}
+ARGUMENT_DELTAS = ['{"city":"Os', 'lo"}']
+agent = Agent(output_type=[str, DeferredToolRequests])
+
+
+@agent.tool_plain
+async def client_tool(city: str) -> str:
+    raise CallDeferred({"city": city})
+
+
+@agent.tool_plain(requires_approval=True)
+async def approved_tool(city: str) -> str:
+    return city
+
+
+async def play(items: list[Any], ending: str) -> AsyncIterator[Any]:
+    for index, item in enumerate(items):
+        if index == len(items) // 2:
+            if ending == "fails":
+                raise RuntimeError("scripted failure")
+            await asyncio.sleep({"hangs": 3600, "dies": 0.3, "lasts": 16, "slow": 0.3}.get(ending, 0))
+        yield item
+
+
+def question_of(messages: list[Any]) -> str:
+    return next(message for message in reversed(messages) if message["role"] == "user")["parts"][0]["text"]
+
+
+def plan(messages: list[Any]) -> tuple[str, str, list[str]]:
+    """Return the kind, the ending and the text deltas of the next response."""
+    question = question_of(messages)
+    kind, ending, number = question.split()
+    is_continuation = messages[-1]["role"] == "assistant"
+    if kind.endswith("_tool") and not is_continuation and int(number) % 2 and ending != "dies":
+        ending = "ends"  # The ending applies to the continuation.
+    return "text" if is_continuation else kind, ending, ["Answer to ", question]
+
+
+async def generate_scripted(messages: list[Any]) -> AsyncIterator[Any]:
+    kind, ending, deltas = plan(messages)
+    for part in messages[-1]["parts"]:
+        if part.get("state") == "approval-responded":
+            is_approved = part["approval"]["approved"]
+            result = {"type": "tool-output-available", "output": 1} if is_approved else {"type": "tool-output-denied"}
+            yield {**result, "toolCallId": part["toolCallId"]}
+    call_id = uuid4().hex
+    choices: list[Any] = [{"delta": {"content": delta}} for delta in deltas]
+    if kind.endswith("_tool"):
+        functions = [{"name": kind, "arguments": ARGUMENT_DELTAS[0]}, {"arguments": ARGUMENT_DELTAS[1]}]
+        choices = [{"delta": {"tool_calls": [{"index": 0, "id": call_id, "function": item}]}} for item in functions]
+    choices[-1]["finish_reason"] = "stop"
+    events = RECORDINGS.get(kind, [{"choices": [choice]} for choice in choices])
+    yield {"type": "data-progress", "id": "progress", "data": 0}
+    yield {"type": "data-notice", "data": 0, "transient": True}
+    async for chunk in ui_message_chunks(play(events, ending)):
+        yield chunk
+        if chunk["type"] == "tool-input-available" and kind == "approved_tool":
+            yield {"type": "tool-approval-request", "toolCallId": chunk["toolCallId"], "approvalId": uuid4().hex}
+    yield {"type": "data-progress", "id": "progress", "data": 1}
+
+
+def generate_with_pydantic_ai(messages: list[Any]) -> AsyncIterator[Any]:
+    kind, ending, deltas = plan(messages)
+    items: list[Any] = deltas
+    if kind.endswith("_tool"):
+        items = [{0: DeltaToolCall(kind, ARGUMENT_DELTAS[0])}, {0: DeltaToolCall(None, ARGUMENT_DELTAS[1])}]
+    request = json.dumps({"trigger": "submit-message", "id": "chat", "messages": messages})
+    options = {"sdk_version": 6} if "approved_tool" in request else {}  # The default version has no approvals.
+    adapter = VercelAIAdapter(agent, VercelAIAdapter.build_run_input(request.encode()), **options)
+    return adapter.run_stream(model=FunctionModel(stream_function=lambda _messages, _info: play(items, ending)))
+
+
+async def main(target: str, read_url: str, key: str) -> None:
+    app = FastAPI()
+    token = tokens.mint(key, allow=["create+append+read+delete+list:tenants/"])
+
+    def options(request: Request) -> dict[str, Any]:
+        return {"tenant": TENANT, "read_url": read_url if request.headers["x-transport"] == "direct" else None}
+
+    @app.post("/api/chat")
+    async def send(request: Request) -> Response:
+        body = await request.json()
+        generate = generate_with_pydantic_ai if request.headers["x-model"] == "pydantic-ai" else generate_scripted
+        if " dies " not in question_of(body["messages"]):
+            return await chats.send_response(body["id"], body, generate, **options(request))
+        async with Client(target, token=token) as dying_client:  # Once closed, it is as silent as a dead process.
+            dying = UIMessageStreams(dying_client, lease_duration_s=1, format_error=lambda _: "scripted death")
+            return await dying.send_response(body["id"], body, generate, **options(request))
+
+    @app.get("/api/chat/{chat_id}")
+    async def history(chat_id: str) -> Response:
+        return await chats.history_response(chat_id, tenant=TENANT)
+
+    @app.get("/api/chat/{chat_id}/stream")
+    async def resume(chat_id: str, request: Request) -> Response:
+        return await chats.resume_response(chat_id, sdk_version=int(request.headers["x-version"]), **options(request))
+
+    @app.post("/api/chat/{chat_id}/stop")
+    async def stop(chat_id: str, response_id: str) -> Response:
+        return await chats.stop_response(chat_id, response_id, tenant=TENANT)
+
+    @app.get("/api/chat/{chat_id}/changes")
+    async def changes(chat_id: str, after: str) -> Response:
+        return await chats.changes_response(chat_id, after, tenant=TENANT)
+
+    @app.get("/api/chat/{chat_id}/messages")
+    async def messages(chat_id: str) -> Response:
+        return Response(json.dumps(await chats.messages(chat_id, tenant=TENANT)))
+
+    @app.get("/token")
+    async def mint_token(ttl_s: int) -> Response:
+        return Response(tokens.mint(key, read=tenant_prefix(TENANT), ttl_s=ttl_s))
+
+    async with (
+        Client(target, token=token) as client,
+        UIMessageStreams(client, format_error=repr) as chats,
+        serving(app) as (server, url),
+    ):
+        server.config.timeout_keep_alive = 3600  # Closing an idle connection could race with its next request.
+        print("ready", url, flush=True)
+        await asyncio.Event().wait()
+
+
+if __name__ == "__main__":
+    logging.getLogger("durable_streams_client.ai.writer").disabled = True  # The pages check the errors.
+    asyncio.run(main(*sys.argv[1:]))

@@ -1,0 +1,134 @@
+// A browser tab without a browser: the real chat class of the AI SDK, with one of its real transports.
+import assert from "node:assert/strict"
+import { setTimeout as sleep } from "node:timers/promises"
+import { createDurableChatTransport } from "@durable-streams/aisdk-transport"
+import * as ai6 from "ai"
+import * as ai7 from "ai-7"
+import { syncChat } from "./ai-sdk.js"
+import { connect } from "./durable-streams.js"
+
+export const config = JSON.parse(process.argv[2])
+export const tokens = { count: 0, ttlS: 3600 }
+const plainFetch = globalThis.fetch
+let requestCount = 0
+
+/** Send each request to the next backend, like a load balancer. */
+const callBackend = (path, init) => plainFetch(config.backends[requestCount++ % config.backends.length] + path, init)
+
+async function token() {
+  tokens.count++
+  return (await callBackend(`/token?ttl_s=${tokens.ttlS}`)).text()
+}
+globalThis.fetch = connect({ url: config.readUrl, token }).fetch
+
+export const storedMessages = async (id) => (await callBackend(`/api/chat/${id}/messages`)).json()
+export const statusOf = (messages) => messages.at(-1)?.metadata?.responseStatus
+
+export async function stopResponse(id, message) {
+  const url = `/api/chat/${id}/stop?response_id=${message.metadata.responseId}`
+  assert.equal((await callBackend(url, { method: "POST" })).status, 204)
+}
+
+export async function eventually(check) {
+  for (let attempt = 1; ; attempt++) {
+    try {
+      return await check()
+    } catch (error) {
+      if (attempt === 50) throw error
+      await sleep(20 * attempt)
+    }
+  }
+}
+
+export class Page {
+  errors = []
+  executedCalls = []
+  /** Receives the body and the status of each send request. */
+  onSent = () => {}
+
+  constructor({ id, version, transport = "default", model = "scripted", isPassive = false }) {
+    const ai = version === 6 ? ai6 : ai7
+    const state = {
+      status: "ready",
+      messages: [],
+      pushMessage: (message) => (state.messages = [...state.messages, structuredClone(message)]),
+      replaceMessage: (index, message) => (state.messages = state.messages.with(index, structuredClone(message))),
+      snapshot: (value) => structuredClone(value),
+    }
+    const fetch = async (path, init) => {
+      const headers = { ...init.headers, "x-version": version, "x-transport": transport, "x-model": model }
+      // A send request is never aborted before its headers, so that the test knows its outcome.
+      const response = await callBackend(path, { ...init, headers, signal: init.body ? undefined : init.signal })
+      if (init.body) this.onSent(JSON.parse(init.body), response.status)
+      return response
+    }
+    this.version = version
+    this.isPassive = isPassive
+    this.chat = new ai.AbstractChat({
+      id,
+      state,
+      transport:
+        transport === "direct"
+          ? createDurableChatTransport({ api: "/api/chat", fetchClient: fetch })
+          : // React's useChat for version 6 wraps the transport, and drops this flag.
+            new ai.DefaultChatTransport({ fetch, resumeStreamIsReplay: version === 7 }),
+      onError: (error) => this.errors.push(error.message),
+      onToolCall: ({ toolCall: { toolName, toolCallId } }) => {
+        this.executedCalls.push(toolCallId)
+        if (toolName === "client_tool" && !this.isPassive) this.chat.addToolOutput({ toolCallId, output: -7 })
+      },
+      sendAutomaticallyWhen: (options) =>
+        !this.isPassive &&
+        (ai.lastAssistantMessageIsCompleteWithToolCalls(options) ||
+          ai.lastAssistantMessageIsCompleteWithApprovalResponses(options)),
+    })
+  }
+
+  async load() {
+    this.chat.messages = (await (await callBackend(`/api/chat/${this.chat.id}`)).json()).messages
+    return this
+  }
+
+  sync() {
+    this.endSync = syncChat(this.chat, { fetch: callBackend, onRetry: () => {} })
+    return this
+  }
+
+  close() {
+    this.isPassive = true
+    this.endSync?.()
+    this.chat.stop()
+  }
+
+  get isBusy() {
+    return ["submitted", "streaming"].includes(this.chat.status)
+  }
+
+  get pendingApproval() {
+    return this.chat.lastMessage?.parts.find((part) => part.state === "approval-requested")?.approval.id
+  }
+
+  assertShows(messages) {
+    assert.deepEqual(this.#comparable(this.chat.messages), this.#comparable(messages))
+  }
+
+  /** Remove the two differences that docs/reference/ai-sdk.md lists. */
+  #comparable(messages) {
+    const copy = JSON.parse(JSON.stringify(messages))
+    for (const part of copy.flatMap((message) => message.parts)) {
+      if (part.state === "output-error" && "rawInput" in part) part.input ??= part.rawInput
+      delete part.rawInput
+      if (this.version === 6) delete part.approval?.approved
+    }
+    return copy
+  }
+}
+
+export async function assertFreshLoadShows(options, messages) {
+  const page = await new Page({ ...options, isPassive: true }).load()
+  assert.deepEqual(page.chat.messages, messages)
+  await page.chat.resumeStream()
+  page.assertShows(messages)
+  assert.equal(page.chat.status, statusOf(messages) === "failed" ? "error" : "ready")
+  return page
+}
