@@ -282,6 +282,7 @@ docs-reference: dev ## Update the generated parts of docs/reference from the cod
 ##@ Build
 
 js-declarations: node ## Check the types of client/js and regenerate its TypeScript declarations
+	rm -f client/js/*.d.ts
 	$(BIN)/python -c 'from tests.support import npm; npm.run_tsc("--project", "$(CURDIR)/client/js")'
 
 image: ## Build the image with docker, podman or buildah (IMAGE=REGISTRY/durable-streams:0.1.0 PUSH=yes)

@@ -125,6 +125,7 @@ nav:
       - reference/grpc.md
       - reference/ai-sdk.md
       - reference/ai-providers.md
+      - reference/tanstack-ai.md
       - reference/postgres-types.md
       - Python SDK:
           - reference/sdk.md

@@ -1,4 +1,4 @@
-"""The AI helpers against the real frontend libraries: a reloaded page shows the same messages as a live one."""
+"""``ChatSessions`` against the real TanStack AI client: a reloaded page shows the same messages as a live one."""
 
 import asyncio
 import contextlib
@@ -8,7 +8,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import pytest
 import uvicorn
@@ -16,7 +15,7 @@ from fastapi import FastAPI
 from starlette.responses import Response
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions, UIMessageStreams, ag_ui_events, ui_message_chunks
+from durable_streams_client.ai import ChatSessions, ag_ui_events
 from tests.client.ai.corpus import STREAMS
 from tests.support import npm
 from tests.support.server_process import LOOPBACK, Server, running_server
@@ -24,7 +23,7 @@ from tests.support.server_process import LOOPBACK, Server, running_server
 pytestmark = pytest.mark.nightly(part="browser")
 
 PROJECT = Path(__file__).parent / "ai_frontends"
-GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "ai.md"
+TENANT = "ann"
 
 
 def completion(finish_reason: str | None = None, **delta: Any) -> dict[str, Any]:
@@ -71,6 +70,7 @@ SNAPSHOT = [
     {"id": "n", "role": "tool", "toolCallId": "c", "content": "7 below zero"},
     {"id": "o", "role": "assistant", "content": "Cold"},
 ]
+APPROVAL = {"id": "i", "reason": "tool_call", "toolCallId": "c", "metadata": {"kind": "approval"}}
 AGENT_EVENTS = {
     "server_tool": [*AGENT_STEP, RESULT, event("TEXT_MESSAGE_CONTENT", messageId="m", delta="Cold")],
     "failed_tool": [*AGENT_STEP, {**RESULT, "metadata": {"tanstack": {"state": "output-error"}}}],
@@ -88,6 +88,8 @@ AGENT_EVENTS = {
         event("MESSAGES_SNAPSHOT", messages=SNAPSHOT),
         event("TEXT_MESSAGE_START", messageId="p", role="assistant"),
     ],
+    "approval": [*AGENT_STEP, event("RUN_FINISHED", outcome={"type": "interrupt", "interrupts": [APPROVAL]})],
+    "structured_output": [*AGENT_STEP, RESULT, event("CUSTOM", name="structured-output.complete", value={"object": 7})],
     "activity": [*AGENT_STEP, event("ACTIVITY_SNAPSHOT", messageId="a", activityType="plan", content={"step": 1})],
 }
 """AG-UI events as agent frameworks emit them, without a converter."""
@@ -112,16 +114,15 @@ def make_cases(package: str) -> list[dict[str, Any]]:
     for name in ("text", "tool_call", "silent"):
         cases += [{"name": name, "action": "stop"}, {"name": name, "action": "kill", "fails": True}]
     cases.append({"name": "tool_call", "hasTool": True})
-    if package.startswith("tanstack"):
-        cases += [
-            {"name": "text", "message": IMAGE_MESSAGE, "shows": ["cat.png"]},
-            {"name": "text", "regenerates": True},
-            *(
-                {"name": name, "fails": name == "reported_error"}
-                for name in AGENT_EVENTS
-                if package != "tanstack-0" or name != "shorthand"  # 0.x ignores these events.
-            ),
-        ]
+    cases += [
+        {"name": "text", "message": IMAGE_MESSAGE, "shows": ["cat.png"]},
+        {"name": "text", "regenerates": True},
+        *(
+            {"name": name, "fails": name == "reported_error"}
+            for name in AGENT_EVENTS
+            if package != "tanstack-0" or name not in ("shorthand", "approval")  # These need 1.x.
+        ),
+    ]
     return [{"action": "continue", "fails": False, **case} for case in cases]
 
 
@@ -129,7 +130,6 @@ class Chat:
     """The backend's state of one chat."""
 
     def __init__(self) -> None:
-        self.history: list[Any] = []
         self.paused, self.may_continue = asyncio.Event(), asyncio.Event()
 
     async def play(self, events: list[Any]) -> AsyncIterator[Any]:
@@ -143,65 +143,48 @@ class Chat:
             yield item
 
 
-def make_backend(helper: ChatSessions | UIMessageStreams) -> FastAPI:
+def make_backend(helper: ChatSessions) -> FastAPI:
     """Return the routes of docs/guides/ai.md, and routes with which pages.mjs controls the model."""
     app, chats = FastAPI(), defaultdict[str, Chat](Chat)
     producers: dict[str, Any] = {}
     start_writing = helper._start_writing
 
-    def record_producer(path: str, source: Any, sink: Any) -> Any:
+    def record_producer(path: str, response_id: str, source: Any, sink: Any) -> Any:
         producers[path] = sink.producer
-        return start_writing(path, source, sink)
+        return start_writing(path, response_id, source, sink)
 
     helper._start_writing = record_producer
 
-    @app.post("/{frontend}/send")
-    async def send(id: str, body: dict[str, Any]) -> Response:  # noqa: A002
-        chat, name = chats[id], id.partition(":")[0]
+    @app.post("/chats/{chat_id}")
+    async def send(chat_id: str, body: dict[str, Any]) -> Response:
+        chat, name = chats[chat_id], chat_id.partition(":")[0]
         events = chat.play(PROVIDER_EVENTS.get(name) or AGENT_EVENTS[name])
-        if isinstance(helper, UIMessageStreams):
-            *earlier, last = body["messages"]
-            message_id = None
-            if last["role"] == "assistant":
-                message_id, last = last["id"], {**last, "id": uuid4().hex}
-            chat.history = [*earlier, last]
-            return await helper.ui_message_stream_response(id, ui_message_chunks(events, message_id))
-        source = events if name in AGENT_EVENTS and not chat.paused.is_set() else ag_ui_events(events, id)
-        return await helper.durable_chat_session_response(id, body["messages"][-1:], source)
+        source = events if name in AGENT_EVENTS and not chat.paused.is_set() else ag_ui_events(events, chat_id)
+        return await helper.send_response(chat_id, body, lambda _: source, tenant=TENANT)
 
-    @app.get("/vercel/history")
-    async def history(id: str) -> list[Any]:  # noqa: A002
-        return chats[id].history
+    @app.get("/chats/{chat_id}")
+    async def history(chat_id: str) -> Response:
+        return await helper.history_response(chat_id, tenant=TENANT)
 
-    @app.get("/vercel/resume")
-    async def resume(id: str, last: str) -> Response:  # noqa: A002
-        return await helper.resume_response(id, last_message_id=last)
-
-    @app.get("/tanstack/history")
-    async def snapshot(id: str) -> dict[str, Any]:  # noqa: A002
-        messages, offset = await helper.materialize_snapshot(id)
-        return {"messages": messages, "offset": offset}
-
-    @app.post("/{frontend}/stop")
-    async def stop(id: str) -> Response:  # noqa: A002
-        return await helper.stop_response(id)
+    @app.post("/stop/{chat_id}")
+    async def stop(chat_id: str) -> Response:
+        return await helper.stop_response(chat_id, producer_of(chat_id).id, tenant=TENANT)
 
     def producer_of(chat_id: str) -> Any:
-        prefix = helper.stream_path(chat_id) if isinstance(helper, ChatSessions) else helper.stream_prefix(chat_id)
-        return next(producer for path, producer in producers.items() if path.startswith(prefix))
+        return producers[helper.stream_path(chat_id, tenant=TENANT)]
 
-    @app.get("/{frontend}/paused")
-    async def wait_until_paused(id: str) -> None:  # noqa: A002
-        await chats[id].paused.wait()
-        await producer_of(id).flush()
+    @app.get("/paused/{chat_id}")
+    async def wait_until_paused(chat_id: str) -> None:
+        await chats[chat_id].paused.wait()
+        await producer_of(chat_id).flush()
 
-    @app.post("/{frontend}/continue")
-    async def continue_response(id: str) -> None:  # noqa: A002
-        chats[id].may_continue.set()
+    @app.post("/continue/{chat_id}")
+    async def continue_response(chat_id: str) -> None:
+        chats[chat_id].may_continue.set()
 
-    @app.post("/{frontend}/kill")
-    async def kill(id: str) -> None:  # noqa: A002
-        producer_of(id).abort()  # Like a dead process, it sends nothing more.
+    @app.post("/kill/{chat_id}")
+    async def kill(chat_id: str) -> None:
+        producer_of(chat_id).abort()  # Like a dead process, it sends nothing more.
 
     return app
 
@@ -212,20 +195,19 @@ def server() -> Iterator[Server]:
         yield node
 
 
-@pytest.mark.parametrize("package", ["ai", "ai-7", "tanstack-0", "tanstack-1"])
-async def test_reloaded_page_equals_live_page(server: Server, package: str) -> None:
+@pytest.mark.parametrize(
+    ("package", "transport"), [("tanstack-0", "official"), ("tanstack-1", "official"), ("tanstack-1", "chatConnection")]
+)
+async def test_reloaded_page_equals_live_page(server: Server, package: str, transport: str) -> None:
     read_url = f"{server.url}/v1/stream"
     async with contextlib.AsyncExitStack() as stack:
         client = await stack.enter_async_context(Client(f"{LOOPBACK}:{server.ports['grpc']}"))
-        options = {"drain_timeout_s": 0, "lease_duration_s": 3}
-        is_tanstack = package.startswith("tanstack")
-        helper = ChatSessions(client, **options) if is_tanstack else UIMessageStreams(client, read_url, **options)
-        await stack.enter_async_context(helper)
+        helper = await stack.enter_async_context(ChatSessions(client, drain_timeout_s=0, lease_duration_s=3))
         listener = stack.enter_context(socket.create_server((LOOPBACK, 0)))
         backend = uvicorn.Server(uvicorn.Config(make_backend(helper), log_config=None, timeout_graceful_shutdown=1))
         serving = asyncio.create_task(backend.serve([listener]))
         backend_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}"
-        arguments = [package, backend_url, read_url, json.dumps(make_cases(package)), str(GUIDE)]
+        arguments = [package, transport, backend_url, read_url, json.dumps(make_cases(package))]
         try:
             await asyncio.to_thread(npm.run_script, PROJECT / "pages.mjs", arguments, 300, PROJECT)
         finally:

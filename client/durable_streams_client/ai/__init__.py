@@ -11,6 +11,7 @@ provider's client through the durable proxy.
 Requires the ``[ai]`` extra.
 """
 
+from durable_streams_client.ai.ag_ui_input import ag_ui_run_input
 from durable_streams_client.ai.chats import ChatSummary
 from durable_streams_client.ai.httpx_transport import DurableTransport, FileResumeStore, ResumeStore
 from durable_streams_client.ai.paths import tenant_prefix
@@ -29,6 +30,7 @@ __all__ = [
     "ToolLoop",
     "UIMessageStreams",
     "ag_ui_events",
+    "ag_ui_run_input",
     "chat_completions_prompt",
     "tenant_prefix",
     "ui_message_chunks",

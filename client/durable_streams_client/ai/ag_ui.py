@@ -1,7 +1,7 @@
 """The AG-UI events that begin and end a response in a chat's stream. Performs no I/O.
 
-``RESPONSE_STARTED`` and ``RESPONSE_ENDED`` enclose each response. Their value is the ID of its producer, so that any
-process can find the responses in flight and fence their writers.
+``RESPONSE_STARTED`` and ``RESPONSE_ENDED`` enclose each response. Their value is the response ID, which is also the ID
+of its producer, so that any process can fence the writer. A chat has at most one response in flight.
 """
 
 from typing import Any
@@ -10,6 +10,8 @@ from durable_streams_client.ai.chunks import Chunk
 
 RESPONSE_STARTED = "durable-streams.response-started"
 RESPONSE_ENDED = "durable-streams.response-ended"
+MESSAGES_REPLACED = "durable-streams.messages-replaced"
+"""The event that keeps the first ``keep`` messages of a chat, and replaces the others with the list ``add``."""
 TERMINAL_TYPES = ("RUN_FINISHED", "RUN_ERROR")
 _PARTS = {
     "TEXT_MESSAGE": "messageId",
@@ -18,13 +20,13 @@ _PARTS = {
     "REASONING_MESSAGE": "messageId",
 }
 """The ID field of each kind of part that has a ``_START`` and an ``_END`` event."""
-_MESSAGE_TYPES = ("TEXT_MESSAGE_", "TOOL_CALL_START", "TOOL_CALL_CHUNK", "REASONING_MESSAGE_C")
-"""The type prefixes of the events for which a page creates a message."""
+_UNNAMED_TYPES = ("TOOL_CALL_START", "TOOL_CALL_CHUNK", "REASONING_MESSAGE_C", "REASONING_ENCRYPTED_VALUE")
+"""The type prefixes of the events for which a page creates a message with a random ID, if the run has no message."""
 
 
-def marker(name: str, producer_id: str) -> Chunk:
+def marker(name: str, response_id: str) -> Chunk:
     """Return the ``RESPONSE_STARTED`` or ``RESPONSE_ENDED`` event of a response."""
-    return {"type": "CUSTOM", "name": name, "value": producer_id}
+    return {"type": "CUSTOM", "name": name, "value": response_id}
 
 
 def is_marker(event: Chunk, name: str) -> bool:
@@ -44,33 +46,34 @@ def sanitize_event(event: Chunk) -> Chunk:
 
 
 class OpenItems:
-    """The responses, runs and parts of a chat that have started but not ended.
+    """The response, runs and parts of a chat that have started but not ended.
 
     Unless their end events are written, pages show them as in progress forever.
     """
 
     def __init__(self, thread_id: str) -> None:
         self._thread_id = thread_id
-        self.producer_ids: list[str] = []
-        """The producers of the responses in flight, oldest first."""
+        self.response_id = ""
+        """The response in flight, or an empty string."""
         self._reset()
 
     def _reset(self) -> None:
         self._runs: dict[object, Chunk] = {}
         self._last_run: Chunk | None = None
         self._part_ends: dict[tuple[str, object], Chunk] = {}
-        self._has_message = False
+        self._has_message = self._needs_message = False
 
     def observe(self, event: Chunk) -> bool:
         """Update the state with an event, and return whether the event starts something that must be ended."""
         event_type = str(event.get("type"))
         kind, _, phase = event_type.rpartition("_")
-        is_first_message = not self._has_message and event_type.startswith(_MESSAGE_TYPES)
+        is_first_message = not self._has_message and (kind == "TEXT_MESSAGE" or bool(event.get("parentMessageId")))
         self._has_message |= is_first_message
+        self._needs_message |= event_type.startswith(_UNNAMED_TYPES)
         if event_type == "RUN_STARTED":
             self._last_run = {key: event[key] for key in ("threadId", "runId") if key in event}
             self._runs[event.get("runId")] = self._last_run
-            self._has_message = False
+            self._has_message = self._needs_message = False
             return True
         if event_type in TERMINAL_TYPES:
             self._runs.pop(event.get("runId", next(reversed(self._runs), None)), None)
@@ -81,11 +84,10 @@ class OpenItems:
         elif kind in _PARTS and phase == "END":
             self._part_ends.pop((kind, event.get(_PARTS[kind])), None)
         elif is_marker(event, RESPONSE_STARTED):
-            if not self.producer_ids:
-                self._reset()
-            self.producer_ids.append(event["value"])
-        elif is_marker(event, RESPONSE_ENDED) and event["value"] in self.producer_ids:
-            self.producer_ids.remove(event["value"])
+            self._reset()
+            self.response_id = event["value"]
+        elif is_marker(event, RESPONSE_ENDED) and event["value"] == self.response_id:
+            self.response_id = ""
         return is_first_message
 
     def missing_run_start(self) -> list[Chunk]:
@@ -96,32 +98,37 @@ class OpenItems:
         """Return the events that end everything, after a source whose last event was ``terminal``."""
         terminal = terminal or {"type": "RUN_FINISHED"}
         if terminal["type"] == "RUN_ERROR":
-            return self._interrupt(_with_error_metadata(terminal))
+            return self._end_with_message(_with_error_metadata(terminal))
         tanstack_metadata = (terminal.get("metadata") or {}).get("tanstack") or {}
         if terminal.get("finishReason", tanstack_metadata.get("finishReason")) == "tool_calls":
             # This reason tells TanStack AI that the backend continues with another run, so the page would wait forever.
             terminal = {**terminal, "finishReason": None}
+        if self._needs_message:
+            return self._end_with_message(terminal)
         return [*self.missing_run_start(), *self._end(terminal)]
 
     def error_events(self, text: str) -> list[Chunk]:
         """Return the events that end everything with an error message."""
-        return self._interrupt(_with_error_metadata({"type": "RUN_ERROR", "message": text}))
+        return self._end_with_message(_with_error_metadata({"type": "RUN_ERROR", "message": text}))
 
     def stop_events(self) -> list[Chunk]:
         """Return the events that end everything as cancelled. Pages do not execute the tool calls of such a run."""
-        return self._interrupt({"type": "RUN_FINISHED", "finishReason": "stop", "outcome": {"type": "cancelled"}})
+        return self._end_with_message(
+            {"type": "RUN_FINISHED", "finishReason": "stop", "outcome": {"type": "cancelled"}}
+        )
 
     @property
     def _default_run(self) -> Chunk:
-        return {"threadId": self._thread_id, "runId": self.producer_ids[-1]}
+        return {"threadId": self._thread_id, "runId": self.response_id}
 
-    def _interrupt(self, terminal: Chunk) -> list[Chunk]:
+    def _end_with_message(self, terminal: Chunk) -> list[Chunk]:
         """Return the end events, after an empty assistant message if the run has none.
 
         TanStack AI needs that message. Without it, other tabs stay in the status "streaming" after a stop, and an error
-        is attached to the user's message.
+        is attached to the user's message. If the run has only reasoning so far, this gives its message the same ID in
+        all pages.
         """
-        message: dict[str, Any] = {"messageId": f"{self.producer_ids[-1]}-interrupted"}
+        message: dict[str, Any] = {"messageId": f"{self.response_id}-message"}
         empty_message = [
             {"type": "TEXT_MESSAGE_START", **message, "role": "assistant"},
             {"type": "TEXT_MESSAGE_END", **message},
@@ -132,7 +139,7 @@ class OpenItems:
         runs = list(self._runs.values()) or [self._last_run or self._default_run]
         return [
             *reversed(self._part_ends.values()),
-            *(marker(RESPONSE_ENDED, producer_id) for producer_id in self.producer_ids),
+            marker(RESPONSE_ENDED, self.response_id),
             *({**terminal, **run} for run in reversed(runs)),
         ]
 

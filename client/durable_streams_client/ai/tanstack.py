@@ -1,342 +1,234 @@
-"""Backend for TanStack AI with ``@durable-streams/tanstack-ai-transport``. Each chat is one stream."""
+"""Backend for TanStack AI. Each chat is one stream of AG-UI events, which all of its pages follow.
 
-import asyncio
+A request is stored with the start of its response in one conditional append. Requests are thus serialized across
+processes, and a chat has at most one response in flight. ``docs/reference/tanstack-ai.md`` has the rules.
+"""
+
 import contextlib
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any
 from uuid import uuid4
 
-from starlette.responses import Response
+from starlette.responses import JSONResponse, Response
 
 from durable_streams_client.ai.ag_ui import (
+    RESPONSE_ENDED,
     RESPONSE_STARTED,
     TERMINAL_TYPES,
     OpenItems,
-    is_marker,
     marker,
     sanitize_event,
 )
+from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, ChatBackend, Generate, RequestError, route
 from durable_streams_client.ai.chunk_writer import ChunkWriter
-from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks, repair_surrogates
-from durable_streams_client.ai.paths import escape_segment
-from durable_streams_client.ai.tanstack_messages import (
-    Message,
-    MessageBuilder,
-    echo_events,
-    find_resent_message,
-    needs_library,
-)
-from durable_streams_client.ai.writer import (
-    DEFAULT_ERROR_TEXT,
-    DRAIN_TIMEOUT_S,
-    FLUSH_INTERVAL_S,
-    LEASE_DURATION_S,
-    NO_STORE,
-    ResponseWriter,
-    was_ended_by_other_client,
-)
-from durable_streams_client.client import Client
+from durable_streams_client.ai.chunks import Chunk, encode_chunk, encode_chunks
+from durable_streams_client.ai.tanstack_log import ChatLog, validate_request
+from durable_streams_client.ai.writer import NO_STORE, was_ended_by_other_client
 from durable_streams_client.errors import (
     DurableStreamError,
     LeaseExpiredError,
     OffsetMismatchError,
     OutcomeUnknownError,
-    PermissionDeniedError,
-    StreamExistsError,
-    TooLargeError,
+    ProducerFencedError,
+    StreamNotFoundError,
 )
-from durable_streams_client.streams.producer import Producer, ProducerConfig
+from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.streams.stream import MAX_READ_COUNT, Stream
-from durable_streams_client.types import START, Offset, WriterLease
+from durable_streams_client.types import Offset, WriterLease
 
 STOP_EPOCH = 1
 """The producer epoch of a stop request. It fences the writer of a response, whose epoch is 0."""
-MAX_REPLACE_ATTEMPTS = 5
-"""The maximum number of attempts to append a ``MESSAGES_SNAPSHOT`` while other requests extend the chat."""
+MAX_ATTEMPTS = 20
+"""The maximum number of attempts to store a request while other requests change the chat."""
 
 
-class ChatSessions(ResponseWriter):
+class ChatSessions(ChatBackend):
     """Starlette or FastAPI handlers for the requests of TanStack AI's ``useChat``.
 
     ::
 
         async with Client("127.0.0.1:4438") as client, ChatSessions(client) as sessions: ...
 
-        @app.post("/api/chat")
-        async def chat(id: str, body: dict) -> Response:
-            events = ag_ui_events(call_model(body["messages"]), id)
-            return await sessions.durable_chat_session_response(id, body["messages"][-1:], events)
+        @app.post("/api/chats/{chat_id}")
+        async def send(chat_id: str, body: dict, user: User) -> Response:
+            generate = lambda messages: ag_ui_events(call_model(messages), chat_id)
+            return await sessions.send_response(chat_id, body, generate, tenant=user)
 
-    Call ``open`` before the browser subscribes, because a missing stream ends its subscription permanently. Use the
-    instance as an async context manager for the lifetime of the application.
+    Use the instance as an async context manager for the lifetime of the application.
     """
 
-    def __init__(
-        self,
-        client: Client,
-        *,
-        prefix: str = "sessions",
-        ttl_s: int | None = None,
-        flush_interval_s: float = FLUSH_INTERVAL_S,
-        drain_timeout_s: float = DRAIN_TIMEOUT_S,
-        lease_duration_s: float = LEASE_DURATION_S,
-        format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
-    ) -> None:
-        """Configure how chats are stored.
+    _default_prefix = "sessions"
 
-        Args:
-            client: The client for the cluster.
-            prefix: The path prefix. A chat's stream is ``PREFIX/CHAT_ID``.
-            ttl_s: The time after its last read or append at which a chat expires, in seconds. None means never.
-            flush_interval_s: The interval at which the deltas of all responses are sent together, in seconds. The first
-                token and all chunks other than deltas are sent at once. With 0, every delta is.
-            drain_timeout_s: How long exiting the context waits for responses in flight, in seconds. Responses that are
-                still running are then stopped and marked as finished.
-            lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
-            format_error: A function that converts an exception to the error text for readers. The default returns a
-                generic message, because exceptions can contain secrets.
-        """
-        super().__init__(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
-        self._client = client
-        self._prefix = prefix
-        self._ttl_s = ttl_s
+    @route
+    async def send_response(self, chat_id: str, body: Any, generate: Generate, *, tenant: str) -> Response:
+        """Store what a page's request changes, and write the model's response in the background.
 
-    def stream_path(self, chat_id: str) -> str:
-        """Return the path of a chat's stream, without percent-encoding.
+        A new message, an edit or a regeneration first stops the response in flight.
 
         Args:
             chat_id: The chat ID.
+            body: The page's JSON request. To add a message from Python, pass ``{"messages": [message]}``.
+            generate: A function that takes the stored messages and returns the response as AG-UI events: mappings,
+                pydantic models or SSE text. See ``ag_ui_events`` and ``ag_ui_run_input``.
+            tenant: The owner of the chat.
 
         Returns:
-            ``PREFIX/CHAT_ID``. An ID that is not valid in a path, such as ``..``, is escaped.
+            Status 202 with the body of ``history_response``, once the request is committed. Otherwise, 400 if the
+            request is invalid, 409 if it conflicts with another page's, 413 if it is too large, or 429 if a quota is
+            exhausted.
 
         Raises:
-            ValueError: The chat ID is empty.
+            DurableStreamError: The chat could not be read or written.
         """
-        return f"{self._prefix}/{escape_segment(chat_id)}"
-
-    async def open(self, chat_id: str) -> Stream:
-        """Create a chat's stream if it does not exist.
-
-        Args:
-            chat_id: The chat ID.
-
-        Returns:
-            The chat's stream.
-
-        Raises:
-            ValueError: The chat ID is empty.
-            DurableStreamError: The stream could not be created.
-        """
-        stream = self._chat_stream(chat_id)
-        with contextlib.suppress(StreamExistsError):  # Another client created it with a different TTL.
-            await stream.create(ttl_s=self._ttl_s)
-        return stream
-
-    async def durable_chat_session_response(
-        self,
-        chat_id: str,
-        new_messages: Iterable[Mapping[str, Any]],
-        source: AsyncIterable[Any],
-        *,
-        mode: Literal["immediate", "await"] = "immediate",
-    ) -> Response:
-        """Append the user's messages to a chat, and write the model's response after them in the background.
-
-        Args:
-            chat_id: The chat ID.
-            new_messages: The last messages from the browser. Of a message that is already in the stream, only new tool
-                results are stored. Resending the user's last message stops the responses in flight, and replaces the
-                response to that message.
-            source: The response, as AG-UI events: mappings, pydantic models or SSE text. See ``ag_ui_events``.
-            mode: ``"immediate"`` returns as soon as the user's messages are committed. ``"await"`` returns after the
-                whole response has been written.
-
-        Returns:
-            An empty response, with status 202 in ``"immediate"`` mode and 200 in ``"await"`` mode.
-
-        Raises:
-            ValueError: The chat ID is empty.
-            DurableStreamError: The user's messages, or in ``"await"`` mode the response, could not be stored.
-        """
-        stream = await self.open(chat_id)
-        messages = list(new_messages)
-        history = await _read_history(stream)
-        if history.has_response_in_flight and find_resent_message(history.messages, messages) is not None:
-            await self.stop_response(chat_id)
-            history = await _read_history(stream)
-        echo = await _prepare_echo(stream, history, messages)
+        validate_request(body)
+        stream = self._chat_stream(chat_id, tenant)
+        log = await self._open_log(stream, chat_id)
+        old_title = log.title
         sink = _AgUiSink(stream, chat_id, self._producer_config, self._lease_duration_s, self._format_expiry())
         try:
-            await sink.start(echo)
+            await sink.producer.acquire_lease()
+            await self._store_request(stream, log, body, sink.producer.id)
+            with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
+                await sink.update_final_message()
+        except RequestError:
+            await sink.producer.aclose()
+            raise
         except BaseException:
             sink.producer.abort()
             raise
-        write_task = self._start_writing(stream.path, sink.producer.id, lambda: source, sink)
-        if mode == "immediate":
-            return Response(None, 202, NO_STORE)
-        await asyncio.shield(write_task)
-        return Response(None, 200, NO_STORE)
+        messages = log.build_messages()
+        self._start_writing(stream.path, sink.producer.id, lambda: generate(messages), sink)
+        if log.title != old_title:
+            await self._set_title(stream, log.title)
+        return await _encode_history(stream, log, HTTPStatus.ACCEPTED)
 
-    async def stop_response(self, chat_id: str) -> Response:
-        """Stop a chat's responses in flight, regardless of which process writes them.
-
-        This fences their writers, so no event of these responses follows the end of their runs.
+    @route
+    async def history_response(self, chat_id: str, *, tenant: str) -> Response:
+        """Return the initial state of a page. Creates a missing chat, so that the page can follow its stream.
 
         Args:
             chat_id: The chat ID.
+            tenant: The owner of the chat.
 
         Returns:
-            An empty response with status 204, even if the chat does not exist.
+            A JSON object with the ``messages``, the ``path`` and ``offset`` at which the page continues to read, the
+            ``lastResponseId`` before that offset, and the chat's latest ``responseId``. The messages end before a
+            response that the page must build itself, such as one in flight. The status is 400 if the chat ID is
+            invalid, and 429 if a quota is exhausted.
 
         Raises:
-            ValueError: The chat ID is empty.
+            DurableStreamError: The chat could not be read or created.
+        """
+        stream = self._chat_stream(chat_id, tenant)
+        return await _encode_history(stream, await self._open_log(stream, chat_id), HTTPStatus.OK)
+
+    async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
+        """Read a chat's messages, including the stored part of a response in flight.
+
+        Args:
+            chat_id: The chat ID.
+            tenant: The owner of the chat.
+
+        Returns:
+            The messages in TanStack AI's ``UIMessage`` format. A missing chat has none.
+
+        Raises:
+            ValueError: The chat ID or the tenant is invalid.
+            DurableStreamError: The chat could not be read.
+        """
+        log = ChatLog(chat_id)
+        with contextlib.suppress(StreamNotFoundError):
+            await _catch_up(self._chat_stream(chat_id, tenant), log)
+        return log.build_messages()
+
+    @route
+    async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
+        """Stop one response, regardless of which process writes it. None of its events follows the end of its run.
+
+        Args:
+            chat_id: The chat ID.
+            response_id: The ID of the response. If that response is not in flight, nothing happens.
+            tenant: The owner of the chat.
+
+        Returns:
+            An empty response with status 204, even if the chat does not exist, or 400 if the chat ID is invalid.
+
+        Raises:
             DurableStreamError: The chat could not be read, or the end events could not be stored.
         """
+        stream, log = self._chat_stream(chat_id, tenant), ChatLog(chat_id)
+        with contextlib.suppress(StreamNotFoundError):
+            await _catch_up(stream, log)
+        if response_id and response_id == log.open_items.response_id:
+            await self._stop(stream, log)
+        return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
+
+    async def _open_log(self, stream: Stream, chat_id: str) -> ChatLog:
+        log = ChatLog(chat_id)
         try:
-            await _stop_responses(self._chat_stream(chat_id), OpenItems(chat_id), self._lease_duration_s)
+            await _catch_up(stream, log)
+        except StreamNotFoundError:
+            await self._create_chat(stream)
+            await _catch_up(stream, log := ChatLog(chat_id))
+        return log
+
+    async def _store_request(self, stream: Stream, log: ChatLog, body: Chunk, response_id: str) -> None:
+        """Append the changes of a request and the start of its response, and apply them to ``log``."""
+        for _ in range(MAX_ATTEMPTS):
+            # This comes first, because a request that is rejected must not stop a response.
+            events = [*log.plan_request(body), marker(RESPONSE_STARTED, response_id)]
+            if log.open_items.response_id:
+                await self._stop(stream, log)
+            else:
+                with contextlib.suppress(OffsetMismatchError, OutcomeUnknownError):
+                    result = await stream.append(encode_chunks(events), if_match=log.tail, timeout_s=WRITE_TIMEOUT_S)
+                    log.extend(events, result.next_offset)
+                    return
+            await _catch_up(stream, log)
+            if log.open_items.response_id == response_id:  # An append whose outcome was unknown has been committed.
+                return
+        raise RequestError("other requests keep changing the chat; try again", HTTPStatus.CONFLICT)
+
+    async def _stop(self, stream: Stream, log: ChatLog) -> None:
+        """Take over the lease of the response in flight, and then end what its writer has left open."""
+        response_id = log.open_items.response_id
+        lease = WriterLease(self._lease_duration_s, encode_chunks(log.open_items.stop_events()))
+        try:
+            # Concurrent stop requests share this producer, so the cluster stores only one of their batches.
+            async with stream.producer(response_id, epoch=STOP_EPOCH, lease=lease) as producer:
+                await _catch_up(stream, log)  # The writer could append until it was fenced.
+                if log.open_items.response_id == response_id:
+                    await producer.release_lease(*map(encode_chunk, log.open_items.stop_events()))
         except LeaseExpiredError:
-            pass  # This request stalled, and the final message of its lease has stopped the responses.
-        except DurableStreamError as error:  # A concurrent stop request can take over from this one.
+            pass  # This request stalled, and the final message of its lease has stopped the response.
+        except DurableStreamError as error:
             if not was_ended_by_other_client(error):
                 raise
-        return Response(None, 204, NO_STORE)
-
-    async def materialize_snapshot(self, chat_id: str, offset: Offset = START) -> tuple[list[Message], Offset]:
-        """Read a chat and build its messages, for use as a browser's initial state. Creates a missing chat.
-
-        The snapshot ends before a response that is in flight, and before the first one with subagents, activities,
-        structured output, UI resources or interrupts. TanStack AI builds those from the stream.
-
-        Args:
-            chat_id: The chat ID.
-            offset: The offset to read from. Defaults to the start of the stream.
-
-        Returns:
-            The page's ``initialMessages``, and the offset just after them, which is its ``initialOffset``.
-
-        Raises:
-            ValueError: The chat ID is empty.
-            DurableStreamError: The stream could not be created or read.
-        """
-        stream = await self.open(chat_id)
-        builder, open_items = MessageBuilder(), OpenItems(chat_id)
-        pending: list[Chunk] = []
-        # The builder has applied everything up to `event_count` events after `offset`.
-        page_offset, event_count = offset, 0
-
-        def apply_pending() -> None:
-            for event in pending:
-                builder.apply(event)
-            pending.clear()
-
-        async for events, next_offset in _read_events(stream, offset):
-            usable_count = next((index for index, event in enumerate(events) if needs_library(event)), len(events))
-            for index, event in enumerate(events[:usable_count]):
-                if is_marker(event, RESPONSE_STARTED) and not open_items.producer_ids:
-                    apply_pending()
-                    offset, event_count = page_offset, index
-                open_items.observe(event)
-                pending.append(event)
-            if usable_count < len(events):
-                break
-            page_offset = next_offset
-            if not open_items.producer_ids:
-                apply_pending()
-                offset, event_count = page_offset, 0
-        if event_count:  # The marker begins an append, so this page ends just before it.
-            offset = (await stream.read(offset, limit=event_count)).next_offset
-        return repair_surrogates(builder.messages), offset
-
-    def _chat_stream(self, chat_id: str) -> Stream:
-        return self._client.stream(self.stream_path(chat_id), content_type=JSON_TYPE)
+        self._notify_stopped(response_id)
 
 
-async def _read_events(stream: Stream, offset: Offset = START) -> AsyncIterator[tuple[list[Chunk], Offset]]:
-    """Yield the events of each page from ``offset`` up to the current tail, with the offset just after them."""
+async def _catch_up(stream: Stream, log: ChatLog) -> None:
     while True:
-        page = await stream.read(offset, limit=MAX_READ_COUNT)
-        offset = page.next_offset
-        yield page.json(), offset
+        page = await stream.read(log.tail, limit=MAX_READ_COUNT)
+        log.extend(page.json(), page.next_offset)
         if page.up_to_date:
             return
 
 
-class _History(NamedTuple):
-    """A chat's messages at one offset.
-
-    Attributes:
-        messages: The messages.
-        tail: The offset just after them.
-        is_complete: False if the client may not read the chat, or if only TanStack AI can build some messages.
-        has_response_in_flight: Whether a response has started and not ended.
-    """
-
-    messages: list[Message]
-    tail: Offset
-    is_complete: bool
-    has_response_in_flight: bool
-
-
-async def _read_history(stream: Stream) -> _History:
-    builder, open_items = MessageBuilder(), OpenItems(stream.path)
-    tail, is_complete = START, True
-    try:
-        async for events, next_offset in _read_events(stream):
-            tail = next_offset
-            for event in events:
-                builder.apply(event)
-                open_items.observe(event)
-                is_complete = is_complete and not needs_library(event)
-    except PermissionDeniedError:
-        is_complete = False
-    return _History(builder.messages, tail, is_complete, bool(open_items.producer_ids))
-
-
-async def _prepare_echo(stream: Stream, history: _History, new_messages: Sequence[Chunk]) -> list[Chunk]:
-    """Append a ``MESSAGES_SNAPSHOT`` if the browser's messages need one, and return the events that remain to append.
-
-    That event replaces all messages on every page, so it is appended only if the chat has not grown since it was read.
-    It would also cut off a response in flight. If it cannot be appended, plain events are used, which erase nothing.
-    """
-    for _ in range(MAX_REPLACE_ATTEMPTS):
-        can_replace = history.is_complete and not history.has_response_in_flight
-        echo = echo_events(history.messages, new_messages, can_replace_history=can_replace)
-        if not echo or echo[0]["type"] != "MESSAGES_SNAPSHOT":
-            return echo
-        try:
-            await stream.append(encode_chunks(echo), if_match=history.tail)
-        except (OffsetMismatchError, OutcomeUnknownError):  # If the append was committed, the new history includes it.
-            history = await _read_history(stream)
-        except TooLargeError:
-            break
-        else:
-            return []
-    return echo_events(history.messages, new_messages, can_replace_history=False)
-
-
-async def _stop_responses(stream: Stream, open_items: OpenItems, lease_duration_s: float) -> None:
-    """Take over the lease of each response in flight, and then end what its writer has left open."""
-    producers: dict[str, Producer] = {}
-    offset = START
-    async with contextlib.AsyncExitStack() as stack:
-        while True:
-            async for events, next_offset in _read_events(stream, offset):
-                offset = next_offset
-                for event in events:
-                    open_items.observe(event)
-            unfenced = [producer_id for producer_id in open_items.producer_ids if producer_id not in producers]
-            if not unfenced:
-                break
-            # A writer can append until it is fenced, so the stream is read again afterwards.
-            lease = WriterLease(lease_duration_s, encode_chunks(open_items.stop_events()))
-            for producer_id in unfenced:
-                producer = stream.producer(producer_id, epoch=STOP_EPOCH, lease=lease)
-                producers[producer_id] = await stack.enter_async_context(producer)
-        if open_items.producer_ids:
-            # Concurrent stop requests share producers, and the cluster stores only one batch per producer. Requests
-            # that have seen different responses must not be deduplicated, so the newest response's producer is used.
-            await producers[open_items.producer_ids[-1]].release_lease(*map(encode_chunk, open_items.stop_events()))
+async def _encode_history(stream: Stream, log: ChatLog, status: int) -> Response:
+    checkpoint = log.find_checkpoint()
+    offset = checkpoint.offset
+    if checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
+        offset = (await stream.read(offset, limit=checkpoint.skip_count)).next_offset
+    history = {
+        "messages": log.build_messages(checkpoint),
+        "path": stream.path,
+        "offset": offset,
+        "lastResponseId": checkpoint.response_id,
+        "responseId": log.latest_response_id,
+    }
+    return JSONResponse(history, status, NO_STORE)
 
 
 class _AgUiSink:
@@ -345,23 +237,20 @@ class _AgUiSink:
     def __init__(
         self, stream: Stream, chat_id: str, config: ProducerConfig, lease_duration_s: float, expiry_text: str
     ) -> None:
-        producer_id = uuid4().hex
-        self._start_marker = marker(RESPONSE_STARTED, producer_id)
+        response_id = uuid4().hex
         self._open_items = OpenItems(chat_id)
-        self._open_items.observe(self._start_marker)
+        self._open_items.observe(marker(RESPONSE_STARTED, response_id))
         self._expiry_text = expiry_text
         self._terminal: Chunk | None = None
         """A terminal event, held back so that it can release the lease if it turns out to be the last event."""
-        lease = WriterLease(lease_duration_s, self._final_message())
-        self.producer = stream.producer(producer_id, config=config, lease=lease)
+        # Until the response has started, the final message must not disturb another response.
+        lease = WriterLease(lease_duration_s, encode_chunks([marker(RESPONSE_ENDED, response_id)]))
+        self.producer = stream.producer(response_id, config=config, lease=lease)
         self._writer = ChunkWriter(self.producer)
 
-    async def start(self, echo: Sequence[Chunk]) -> None:
-        """Commit the browser's messages, and then the start marker in an append of its own."""
-        for events in (echo, [self._start_marker]):
-            for event in events:
-                await self.producer.append(encode_chunk(event))
-            await self.producer.flush()
+    async def update_final_message(self) -> None:
+        """Make the expiry of the lease end all open items with an error."""
+        await self.producer.set_final_message(encode_chunks(self._open_items.error_events(self._expiry_text)))
 
     async def append(self, chunk: Chunk) -> None:
         if chunk.get("type") == "RAW":  # LangGraph's internal events, which contain prompts.
@@ -392,11 +281,11 @@ class _AgUiSink:
             # The final message must end a part before its start is stored, and until its end is stored. At worst it
             # repeats an end event, which pages ignore.
             await self.producer.flush()
-            await self.producer.set_final_message(self._final_message())
+            await self.update_final_message()
         await self._writer.write(event)
 
-    def _final_message(self) -> bytes:
-        return encode_chunks(self._open_items.error_events(self._expiry_text))
-
     async def _release(self, events: Sequence[Chunk]) -> Offset:
+        if self._open_items.missing_run_start():
+            # A recreated stream would accept the first batch of a producer, but it rejects a change to the lease.
+            await self.update_final_message()
         return (await self.producer.release_lease(*map(encode_chunk, events))).next_offset

@@ -1,4 +1,4 @@
-"""Conversion between AG-UI events and the messages of TanStack AI. Performs no I/O.
+"""Conversion of AG-UI events to the messages of TanStack AI. Performs no I/O.
 
 ``MessageBuilder`` mirrors the ``StreamProcessor`` of TanStack AI 1.x, and tests/interop/test_ai_frontends.py compares
 the two. Events that it does not mirror are left to the library: see ``needs_library``.
@@ -11,10 +11,14 @@ from dataclasses import dataclass
 from typing import Any
 from uuid import uuid4
 
+from durable_streams_client.ai.ag_ui import MESSAGES_REPLACED
 from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.providers.fields import get_object, get_objects
 
 Message = dict[str, Any]
 Part = dict[str, Any]
+LIBRARY_PART_TYPES = ("structured-output", "ui-resource", "subagent")
+"""The parts that only TanStack AI builds."""
 _LIBRARY_TYPES = ("ACTIVITY_", "SUBAGENT_")
 _LIBRARY_CUSTOM_EVENTS = ("structured-output.start", "structured-output.complete", "ui-resource", "approval-requested")
 _MEDIA_PART_TYPES = ("image", "audio", "video", "document")
@@ -27,8 +31,6 @@ def needs_library(event: Chunk) -> bool:
     match event:
         case {"type": "CUSTOM", "name": name}:
             return name in _LIBRARY_CUSTOM_EVENTS
-        case {"type": "RUN_FINISHED", "outcome": {"type": "interrupt"}}:
-            return True
         case {"type": "MESSAGES_SNAPSHOT", "messages": list(messages)}:
             return any(message.get("role") == "activity" or "subagentRunId" in message for message in messages)
         case _:
@@ -53,11 +55,14 @@ class MessageBuilder:
         self._open_chunk: dict[str, str] = {}
         """The kind and ID of the part that ``_CHUNK`` events are adding to, if any. Any other event ends it."""
         self._run_count = 0
+        self.known_ids: set[str] = set()
+        """The IDs of all messages, including those that have been removed."""
         self._load([])
 
     def _load(self, messages: Iterable[Message]) -> None:
         self._drafts: list[_Draft] = [_Draft(message) for message in messages]
         self._by_id = {draft.message["id"]: draft for draft in self._drafts}
+        self.known_ids.update(self._by_id)
         self._calls: dict[str, tuple[Message, Part]] = {
             part["id"]: (draft.message, part)
             for draft in self._drafts
@@ -101,6 +106,8 @@ class MessageBuilder:
                 self._end_run(event)
             case {"type": "MESSAGES_SNAPSHOT", "messages": list(messages)}:
                 self._load(_convert_snapshot(messages, self._by_id, self._calls))
+            case {"type": "CUSTOM", "name": name, "value": {"keep": keep, "add": added}} if name == MESSAGES_REPLACED:
+                self._load([*self.messages[:keep], *map(_convert_message, added)])
             case _:
                 pass
 
@@ -114,6 +121,7 @@ class MessageBuilder:
         if draft is None:
             draft = _Draft({"id": message_id or uuid4().hex, "role": role, "parts": []})
             self._drafts.append(draft)
+            self.known_ids.add(draft.message["id"])
             self._by_id[draft.message["id"]] = draft
             if message_id is None:
                 self._unnamed = draft
@@ -209,6 +217,12 @@ class MessageBuilder:
         for draft in self._run_drafts:
             _merge_metadata(draft.message, {**(event.get("metadata") or {}), "tanstack": tanstack})
         self._run_count = max(0, self._run_count - 1)
+        for interrupt in get_objects(get_object(event, "outcome"), "interrupts"):
+            match interrupt:
+                case {"id": key, "toolCallId": str(call), "metadata": {"kind": "approval"}} if call in self._calls:
+                    self._calls[call][1].update(state="approval-requested", approval={"id": key, "needsApproval": True})
+                case _:
+                    pass
         if self._run_count:
             return
         if not is_error and self._run_drafts:
@@ -355,7 +369,8 @@ def _is_only_thinking(message: Message) -> bool:
 
 
 def _convert_message(source: Chunk) -> Message:
-    message = {"id": uuid4().hex} | {key: source[key] for key in ("id", "name", "metadata") if source.get(key)}
+    message = {"id": uuid4().hex}
+    message |= {key: source[key] for key in ("id", "name", "metadata") if source.get(key) is not None}
     role = {"user": "user", "system": "system", "developer": "system"}.get(source.get("role", ""), "assistant")
     content = _convert_content(source.get("content"))
     parts: list[Part]
@@ -371,65 +386,3 @@ def _convert_message(source: Chunk) -> Message:
             parts[-1]["state"] = "input-streaming"
             _end_call(parts[-1], {})
     return {**message, "role": role, "parts": parts}
-
-
-def echo_events(history: Sequence[Message], new_messages: Sequence[Chunk], *, can_replace_history: bool) -> list[Chunk]:
-    """Return the events that show every reader of a chat what a browser has added to it.
-
-    Args:
-        history: The stored messages.
-        new_messages: The last messages of the browser. They may include stored ones.
-        can_replace_history: Whether a ``MESSAGES_SNAPSHOT`` of ``history`` would lose nothing. Such an event is always
-            the first in the result.
-    """
-    stored = {message["id"]: message for message in history}
-    added = [
-        _convert_message({"role": "user", **message}) for message in new_messages if message.get("id") not in stored
-    ]
-    events = [
-        _result_event(part)
-        for message in new_messages
-        if message.get("id") in stored
-        for part in message.get("parts") or ()
-        if part.get("type") == "tool-result"
-        and not any(_is_result_of(old, part.get("toolCallId")) for old in stored[message["id"]]["parts"])
-    ]
-    if can_replace_history and not added and (index := find_resent_message(history, new_messages)) is not None:
-        # The browser regenerates the last response, which it has already removed from its own messages.
-        return [{"type": "MESSAGES_SNAPSHOT", "messages": history[: index + 1]}] if history[index + 1 :] else events
-    if can_replace_history and any([part.get("type") for part in new["parts"]] not in ([], ["text"]) for new in added):
-        # No other AG-UI event can carry the images or files of a user's message.
-        return [{"type": "MESSAGES_SNAPSHOT", "messages": [*history, *added]}, *events]
-    return [*events, *(event for message in added for event in _text_events(message))]
-
-
-def find_resent_message(history: Sequence[Message], new_messages: Sequence[Chunk]) -> int | None:
-    """Return the index of the last user message in ``history`` if ``new_messages`` ends with it, or else None."""
-    index = max((index for index, message in enumerate(history) if message["role"] == "user"), default=None)
-    return index if index is not None and new_messages and history[index]["id"] == new_messages[-1].get("id") else None
-
-
-def _result_event(part: Chunk) -> Chunk:
-    """Convert the result of a tool that the browser executed."""
-    call_id = part.get("toolCallId")
-    event = {"type": "TOOL_CALL_RESULT", "messageId": f"{call_id}-result", "toolCallId": call_id, "role": "tool"}
-    if part.get("metadata"):
-        event["metadata"] = part["metadata"]
-    if part.get("state") == "error":
-        return {**event, "state": "output-error", "content": json.dumps({"error": part.get("error")})}
-    content = part.get("content", "")
-    return {**event, "content": content if isinstance(content, str) else json.dumps(content)}
-
-
-def _text_events(message: Message) -> list[Chunk]:
-    """Convert a message to text events. Parts that are not text go to ``attachments`` in its metadata."""
-    fields = {"messageId": message["id"]}
-    start = {"type": "TEXT_MESSAGE_START", **fields}
-    start |= {key: message[key] for key in ("role", "name", "metadata") if key in message}
-    if attachments := [part for part in message["parts"] if part.get("type") != "text"]:
-        _merge_metadata(start, {"attachments": attachments})
-    text = "".join(
-        part.get("content") or part.get("text") or "" for part in message["parts"] if part not in attachments
-    )
-    content = [{"type": "TEXT_MESSAGE_CONTENT", **fields, "delta": text}] if text else []
-    return [start, *content, {"type": "TEXT_MESSAGE_END", **fields}]

@@ -1,23 +1,22 @@
-"""``ChatSessions``: the routes and the initial snapshot for TanStack AI."""
+"""``ChatSessions``: the routes and the stored history for TanStack AI."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
-from urllib.parse import quote
 
-import httpx
 import pytest
-from fastapi import FastAPI
 from starlette.responses import Response
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions
+from durable_streams_client.ai import ChatSessions, ag_ui_run_input
 from durable_streams_client.ai.ag_ui import RESPONSE_ENDED
 from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT
-from durable_streams_client.errors import OutcomeUnknownError, PermissionDeniedError, TooLargeError
+from durable_streams_client.errors import OutcomeUnknownError
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
-from tests.client.ai.apps import FakeResponse, browser_for, chat_client
+from tests.client.ai.apps import FakeResponse, chat_client
 from tests.support.server_process import Server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
@@ -30,20 +29,12 @@ def text_delta(text: str) -> dict[str, Any]:
     return {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": text, "content": "all of it"}
 
 
-def make_app(sessions: ChatSessions, model_response: FakeResponse) -> FastAPI:
-    app = FastAPI()
-
-    @app.post("/api/chat")
-    async def chat(id: str, body: dict[str, Any]) -> Response:  # noqa: A002  # The frontend chooses this name.
-        return await sessions.durable_chat_session_response(id, body["messages"][-1:], model_response)
-
-    return app
+def question(message_id: str, text: str = "why?") -> dict[str, Any]:
+    return {"id": message_id, "role": "user", "parts": [{"type": "text", "content": text}]}
 
 
-QUESTION = {"messages": [{"id": "q", "role": "user", "parts": [{"type": "text", "content": "why?"}]}]}
-USER_MESSAGE = QUESTION["messages"][0]
+USER_MESSAGE = question("q")
 IMAGE = {"type": "image", "source": {"type": "url", "value": "cat.png"}}
-IMAGE_MESSAGE = {"id": "image", "role": "user", "parts": [IMAGE]}
 TOOL_EVENTS = (
     {"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look", "parentMessageId": "a"},
     {"type": "TOOL_CALL_ARGS", "toolCallId": "c", "delta": "{}"},
@@ -58,11 +49,49 @@ async def read_until(events: AsyncIterator[Any], event_type: str) -> list[Any]:
     return result
 
 
-async def respond(sessions: ChatSessions, chat: str, messages: list[Any], *events: Any) -> None:
-    source = FakeResponse()
-    source.emit(*events, None)
-    response = await sessions.durable_chat_session_response(chat, messages, source, mode="await")
-    assert response.status_code == 200
+class Chat:
+    """One chat, whose ID is also the name of its tenant."""
+
+    def __init__(self, client: Client, chat_id: str, sessions: ChatSessions) -> None:
+        self.client, self.id, self.sessions = client, chat_id, sessions
+        self.stream = client.stream(sessions.stream_path(chat_id, tenant=chat_id))
+
+    async def post(self, body: Any, source: FakeResponse | None = None) -> Response:
+        return await self.sessions.send_response(self.id, body, lambda _: source or FakeResponse(), tenant=self.id)
+
+    async def start(self, messages: list[Any], source: FakeResponse | None = None, **fields: Any) -> Any:
+        response = await self.post({"messages": messages, **fields}, source)
+        assert response.status_code == 202, response.body
+        return json.loads(bytes(response.body))
+
+    async def respond(self, messages: list[Any], *events: Any, **fields: Any) -> None:
+        source = FakeResponse()
+        source.emit(*events, None)
+        reply = await self.start(messages, source, **fields)
+        await read_until(self.stream.consume(reply["offset"]).iter_json(), "CUSTOM")
+
+    async def stop(self, response_id: str) -> None:
+        other_process = ChatSessions(self.client, lease_duration_s=1)
+        assert (await other_process.stop_response(self.id, response_id, tenant=self.id)).status_code == 204
+
+    async def history(self) -> Any:
+        return json.loads(bytes((await self.sessions.history_response(self.id, tenant=self.id)).body))
+
+    async def page_fields(self) -> dict[str, Any]:
+        """Return the request fields of a ``chatConnection`` that is up to date."""
+        return {"runId": "r", "data": {"lastResponseId": (await self.history())["responseId"]}}
+
+    async def messages(self) -> list[Any]:
+        return await self.sessions.messages(self.id, tenant=self.id)
+
+    async def events(self, offset: str = "-1") -> Any:
+        return (await self.stream.read(offset)).json()
+
+
+@asynccontextmanager
+async def new_chat(server: Server) -> AsyncIterator[Chat]:
+    async with chat_client(server) as (client, chat_id), ChatSessions(client, drain_timeout_s=0) as sessions:
+        yield Chat(client, chat_id, sessions)
 
 
 def assert_ends_open_items(events: list[Any], terminal_type: str) -> None:
@@ -71,283 +100,211 @@ def assert_ends_open_items(events: list[Any], terminal_type: str) -> None:
     assert events[3].items() >= RUN.items()
 
 
-async def test_snapshot_ends_before_response_in_flight(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with ChatSessions(client) as sessions, browser_for(make_app(sessions, model_response)) as browser:
-            stream = await sessions.open(chat)
-            response = await browser.post(f"/api/chat?id={chat}", json=QUESTION)
-            assert (response.status_code, response.content) == (202, b"")
-            model_response.emit(*START_EVENTS, text_delta("be"))
-            events = stream.consume().iter_json()
-            await read_until(events, "RUN_STARTED")
-            await read_until(events, "TEXT_MESSAGE_CONTENT")
-            messages, offset = await sessions.materialize_snapshot(chat)
-            assert messages == [USER_MESSAGE]
-            assert (await stream.read(offset)).json()[1:3] == list(START_EVENTS)
+async def test_history_ends_before_response_in_flight(server: Server) -> None:
+    async with new_chat(server) as chat:
+        reply = await chat.start([USER_MESSAGE], source := FakeResponse())
+        source.emit(*START_EVENTS, text_delta("be"))
+        events = chat.stream.consume(reply["offset"]).iter_json()
+        assert (await read_until(events, "TEXT_MESSAGE_CONTENT"))[:2] == list(START_EVENTS)
+        assert reply["messages"] == [USER_MESSAGE]
+        assert await chat.history() == reply
 
-            model_response.emit(text_delta("cause"), None)
-            await read_until(events, "RUN_FINISHED")
-            messages, offset = await sessions.materialize_snapshot(chat)
-            assert messages[1]["parts"] == [{"type": "text", "content": "because"}]
-            assert offset == (await stream.head()).offset
+        source.emit(text_delta("cause"), None)
+        await read_until(events, "RUN_FINISHED")
+        history = await chat.history()
+        assert history["messages"][1]["parts"] == [{"type": "text", "content": "because"}]
+        assert history["offset"] == (await chat.stream.head()).offset
 
 
-async def test_snapshot_joins_surrogate_pairs_that_were_stored_in_two_deltas(server: Server) -> None:
-    async with chat_client(server) as (client, chat), ChatSessions(client) as sessions:
-        await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, text_delta("\ud83d"), text_delta("\ude00\ud83d"))
-        messages, _ = await sessions.materialize_snapshot(chat)
-        assert messages[1]["parts"] == [{"type": "text", "content": "\U0001f600\ufffd"}]
+async def test_joins_surrogate_pairs_that_were_stored_in_two_deltas(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("\ud83d"), text_delta("\ude00\ud83d"))
+        assert (await chat.history())["messages"][1]["parts"] == [{"type": "text", "content": "\U0001f600\ufffd"}]
 
 
-async def test_snapshot_ends_before_response_that_only_library_can_build(server: Server) -> None:
-    async with chat_client(server) as (client, chat), ChatSessions(client) as sessions:
-        await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, {"type": "ACTIVITY_SNAPSHOT"})
-        messages, offset = await sessions.materialize_snapshot(chat)
-        assert messages == [USER_MESSAGE]
-        assert (await (await sessions.open(chat)).read(offset)).json()[1] == START_EVENTS[0]
+@pytest.mark.parametrize("events", [[{"type": "ACTIVITY_SNAPSHOT"}], TOOL_EVENTS])
+async def test_history_ends_before_response_that_page_must_replay(server: Server, events: Any) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, *events)
+        history = await chat.history()
+        assert history["messages"] == [USER_MESSAGE]
+        assert (await chat.events(history["offset"]))[0] == START_EVENTS[0]
 
 
 @pytest.mark.parametrize("cause", ["stop", "error", "shutdown"])
 async def test_interrupted_response_leaves_nothing_open(server: Server, cause: str) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with ChatSessions(client, drain_timeout_s=0, lease_duration_s=2) as sessions:
-            await sessions.durable_chat_session_response(chat, [USER_MESSAGE], model_response)
-            model_response.emit(*START_EVENTS, *TOOL_EVENTS)
-            stream = await sessions.open(chat)
-            await read_until(stream.consume().iter_json(), "TOOL_CALL_ARGS")
-            offset = (await stream.head()).offset
+    async with new_chat(server) as chat:
+        async with chat.sessions:
+            reply = await chat.start([USER_MESSAGE], source := FakeResponse())
+            source.emit(*START_EVENTS, *TOOL_EVENTS)
+            await read_until(chat.stream.consume().iter_json(), "TOOL_CALL_ARGS")
+            offset = (await chat.stream.head()).offset
             if cause == "stop":
-                assert (await ChatSessions(client).stop_response(chat)).status_code == 204
-                model_response.emit(text_delta("too late"))
+                await asyncio.gather(chat.stop(reply["responseId"]), chat.stop(reply["responseId"]))
+                source.emit(text_delta("too late"))
             elif cause == "error":
-                model_response.emit(RuntimeError("broken"))
+                source.emit(RuntimeError("broken"))
             if cause != "shutdown":
-                await model_response.ended.wait()
-                await read_until(stream.consume(offset).iter_json(), "CUSTOM")
-        assert_ends_open_items((await stream.read(offset)).json(), "RUN_ERROR" if cause == "error" else "RUN_FINISHED")
-
-
-async def test_lease_ends_run_of_dead_writer(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response, sessions = FakeResponse(), ChatSessions(client)
-        events = (await sessions.open(chat)).consume().iter_json()
-        async with Client(server.url) as dying_client:
-            dying_sessions = ChatSessions(dying_client, lease_duration_s=1)
-            await dying_sessions.durable_chat_session_response(chat, [USER_MESSAGE], model_response)
-            model_response.emit(*START_EVENTS, *TOOL_EVENTS)
-            await read_until(events, "TOOL_CALL_ARGS")
-        assert_ends_open_items(await read_until(events, "RUN_ERROR"), "RUN_ERROR")
-        await respond(sessions, chat, [{**USER_MESSAGE, "id": "next"}])
-        messages, _ = await sessions.materialize_snapshot(chat)
-        assert [message["id"] for message in messages] == ["q", "a", "next"]
-        assert messages[1]["metadata"]["error"] == DEFAULT_ERROR_TEXT
-
-
-async def test_stop_ends_responses_that_have_no_events_yet(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        sources = [FakeResponse(), FakeResponse()]
-        async with ChatSessions(client, lease_duration_s=1) as sessions:
-            for source in sources:
-                await sessions.durable_chat_session_response(chat, [], source)
-            await sessions.stop_response(chat)
-            for source in sources:
                 await source.ended.wait()
-            stream = await sessions.open(chat)
-            page = await stream.read()
-            assert page.json()[-1]["outcome"] == {"type": "cancelled"}
-            await sessions.stop_response(chat)
-            assert (await sessions.materialize_snapshot(chat))[1] == page.next_offset
+                await read_until(chat.stream.consume(offset).iter_json(), "CUSTOM")
+        assert_ends_open_items(await chat.events(offset), "RUN_ERROR" if cause == "error" else "RUN_FINISHED")
 
 
-async def test_concurrent_stops_end_response_that_starts_between_them(
-    server: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    release_lease = Producer.release_lease
-    async with chat_client(server) as (client, chat):
-        gates: asyncio.Queue[asyncio.Event] = asyncio.Queue()
+async def test_lease_ends_run_of_dead_writer_and_next_message_answers_its_call(server: Server) -> None:
+    async with new_chat(server) as chat:
+        async with Client(server.url) as dying_client:
+            dying_chat = Chat(dying_client, chat.id, ChatSessions(dying_client, lease_duration_s=1))
+            await dying_chat.start([USER_MESSAGE], source := FakeResponse())
+            source.emit(*START_EVENTS, *TOOL_EVENTS)
+            await read_until(events := chat.stream.consume().iter_json(), "TOOL_CALL_ARGS")
+        assert_ends_open_items(await read_until(events, "RUN_ERROR"), "RUN_ERROR")
+        await chat.respond([question("next")])
+        messages = await chat.messages()
+        assert messages[1]["metadata"]["error"] == DEFAULT_ERROR_TEXT
+        prompt = ag_ui_run_input(chat.id, {}, messages)["messages"]
+        assert [message["role"] for message in prompt] == ["user", "assistant", "tool", "user"]
 
-        async def release_when_allowed(producer: Producer, *records: Any) -> Any:
-            if records:
-                gates.put_nowait(gate := asyncio.Event())
-                await gate.wait()
-            return await release_lease(producer, *records)
 
-        async with ChatSessions(client, drain_timeout_s=0) as sessions:
-            with monkeypatch.context() as patch:
-                patch.setattr(Producer, "release_lease", release_when_allowed)
-                stops = []
-                for _ in range(2):
-                    await sessions.durable_chat_session_response(chat, [], FakeResponse())
-                    stops.append((asyncio.create_task(sessions.stop_response(chat)), await gates.get()))
-                for stop, gate in stops:
-                    gate.set()
-                    await stop
-            _, offset = await sessions.materialize_snapshot(chat)
-            assert offset == (await (await sessions.open(chat)).head()).offset
+async def test_late_stop_does_not_end_next_response(server: Server) -> None:
+    async with new_chat(server) as chat:
+        first = await chat.start([USER_MESSAGE], source := FakeResponse())
+        second = await chat.start([question("next")])
+        await source.ended.wait()
+        await chat.stop(first["responseId"])
+        assert (await chat.stream.head()).offset == second["offset"]
+        await chat.stop(second["responseId"])
+        assert (await chat.events(second["offset"]))[-1]["outcome"] == {"type": "cancelled"}
 
 
 async def test_stop_succeeds_if_its_own_lease_expires(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with chat_client(server) as (client, chat):
+    async def stall(producer: Producer, *records: Any) -> Any:
+        monkeypatch.undo()
+        producer._lease.stop()
+        await read_until(chat.stream.consume().iter_json(), "RUN_FINISHED")
+        return await producer.release_lease(*records)
 
-        async def stall(producer: Producer, *records: Any) -> Any:
-            monkeypatch.undo()
-            producer._lease.stop()
-            await read_until((await sessions.open(chat)).consume().iter_json(), "RUN_FINISHED")
-            return await producer.release_lease(*records)
-
-        async with ChatSessions(client, drain_timeout_s=0) as sessions:
-            await sessions.durable_chat_session_response(chat, [], FakeResponse())
-            monkeypatch.setattr(Producer, "release_lease", stall)
-            assert (await ChatSessions(client, lease_duration_s=1).stop_response(chat)).status_code == 204
+    async with new_chat(server) as chat:
+        reply = await chat.start([USER_MESSAGE])
+        monkeypatch.setattr(Producer, "release_lease", stall)
+        await chat.stop(reply["responseId"])
 
 
 async def test_stop_before_first_event_logs_no_error(server: Server, caplog: pytest.LogCaptureFixture) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with ChatSessions(client, lease_duration_s=60) as sessions:
-            await sessions.durable_chat_session_response(chat, [], model_response)
-            await sessions.stop_response(chat)
-            model_response.emit(*START_EVENTS)
+    async with chat_client(server) as (client, chat_id), ChatSessions(client, lease_duration_s=60) as sessions:
+        chat = Chat(client, chat_id, sessions)
+        await chat.stop((await chat.start([USER_MESSAGE], source := FakeResponse()))["responseId"])
+        source.emit(*START_EVENTS)
     assert "model response failed" not in caplog.text
 
 
 async def test_only_intermediate_runs_keep_finish_reason_tool_calls(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
+    async with new_chat(server) as chat:
         run = (START_EVENTS[0], {"type": "RUN_FINISHED", **RUN, "finishReason": "tool_calls"})
-        async with ChatSessions(client) as sessions:
-            await respond(sessions, chat, [], *run, *run)
-            events = (await (await sessions.open(chat)).read()).json()
+        await chat.respond([USER_MESSAGE], *run, *run)
+        events = await chat.events()
         assert [event["finishReason"] for event in events if event["type"] == "RUN_FINISHED"] == ["tool_calls", None]
 
 
-async def test_resent_message_replaces_its_response(server: Server) -> None:
-    async with chat_client(server) as (client, chat), ChatSessions(client) as sessions:
-        for attempt in range(2):
-            await respond(sessions, chat, [USER_MESSAGE], {**START_EVENTS[1], "messageId": f"a{attempt}"})
-        messages, _ = await sessions.materialize_snapshot(chat)
-        assert [item["id"] for item in messages] == ["q", "a1"]
-        assert messages[0] == USER_MESSAGE
+@pytest.mark.parametrize("messages", [[USER_MESSAGE], [question("q", "edited")], [question("new", "replaced")]])
+async def test_only_current_page_removes_messages(server: Server, messages: list[Any]) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE])
+        stale = await chat.page_fields()
+        await chat.start([question("other")])
+        for fields in (stale, {}):
+            await chat.post({"messages": messages, **fields})
+            assert (await chat.messages())[:2] == [USER_MESSAGE, question("other")]
+        await chat.respond(messages, **await chat.page_fields())
+        assert await chat.messages() == messages
+        (summary,) = await chat.sessions.list_chats(tenant=chat.id)
+        assert summary["title"] == messages[0]["parts"][0]["content"]
 
 
-@pytest.mark.parametrize(("message", "added_ids"), [(USER_MESSAGE, []), (IMAGE_MESSAGE, ["image"])])
-async def test_copy_of_history_keeps_concurrent_message(
-    server: Server, monkeypatch: pytest.MonkeyPatch, message: Any, added_ids: list[str]
-) -> None:
-    async with chat_client(server) as (client, chat):
-
-        async def read_then_send(stream: Stream, *args: Any, **kwargs: Any) -> Any:
-            monkeypatch.undo()
-            page = await stream.read(*args, **kwargs)
-            await respond(sessions, chat, [{**USER_MESSAGE, "id": "concurrent"}])
-            return page
-
-        async with ChatSessions(client) as sessions:
-            await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, text_delta("x"))
-            monkeypatch.setattr(Stream, "read", read_then_send)
-            await respond(sessions, chat, [message])
-            messages, _ = await sessions.materialize_snapshot(chat)
-        assert [item["id"] for item in messages] == ["q", "a", "concurrent", *added_ids]
-        assert message in messages
+async def test_official_transport_changes_last_turn_but_does_not_undo_edit(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("x"))
+        for message in (USER_MESSAGE, question("q", "edited")):
+            reply = await chat.start([message], data={})
+            assert (await chat.events())[-2] == {"type": "MESSAGES_SNAPSHOT", "messages": [message]}
+        assert (await chat.post({"messages": [USER_MESSAGE], "data": {}})).status_code == 409
+        assert (await chat.stream.head()).offset == reply["offset"]
 
 
-@pytest.mark.parametrize("outcome", ["committed", "lost", "too large"])
-async def test_file_is_stored_once_if_copy_of_history_fails(
-    server: Server, monkeypatch: pytest.MonkeyPatch, outcome: str
+async def test_concurrent_messages_are_all_stored(server: Server) -> None:
+    async with new_chat(server) as chat:
+        fields = await chat.page_fields()
+        await asyncio.gather(*(chat.start([question(key)], **fields) for key in "abcdef"))
+        assert sorted(item["id"] for item in await chat.messages() if item["role"] == "user") == list("abcdef")
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+async def test_request_is_stored_once_if_outcome_is_unknown(
+    server: Server, monkeypatch: pytest.MonkeyPatch, is_committed: bool
 ) -> None:
     async def fail_once(stream: Stream, *args: Any, **kwargs: Any) -> None:
         monkeypatch.undo()
-        if outcome == "committed":
+        if is_committed:
             await stream.append(*args, **kwargs)
-        raise TooLargeError(outcome) if outcome == "too large" else OutcomeUnknownError(outcome)
+        raise OutcomeUnknownError("the connection was lost")
 
-    async with chat_client(server) as (client, chat):
-        async with ChatSessions(client) as sessions:
-            monkeypatch.setattr(Stream, "append", fail_once)
-            await respond(sessions, chat, [IMAGE_MESSAGE])
-            (message,), _ = await sessions.materialize_snapshot(chat)
-        assert (message["metadata"]["attachments"] if outcome == "too large" else message["parts"]) == [IMAGE]
+    async with new_chat(server) as chat:
+        monkeypatch.setattr(Stream, "append", fail_once)
+        await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("x"))
+        assert [message["id"] for message in await chat.messages()] == ["q", "a"]
 
 
-async def test_file_does_not_cut_off_response_in_flight(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with ChatSessions(client) as sessions:
-            await sessions.durable_chat_session_response(chat, [], model_response)
-            model_response.emit(*START_EVENTS, text_delta("be"))
-            await read_until((await sessions.open(chat)).consume().iter_json(), "TEXT_MESSAGE_CONTENT")
-            await respond(sessions, chat, [IMAGE_MESSAGE])
-            model_response.emit(text_delta("cause"), None)
-        (answer, question), _ = await sessions.materialize_snapshot(chat)
-        assert answer["parts"] == [{"type": "text", "content": "because"}]
-        assert question["metadata"]["attachments"] == [IMAGE]
+async def test_files_and_edits_do_not_copy_earlier_messages(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE])
+        for message in (question("next", "text"), {**question("next"), "parts": [IMAGE]}):
+            await chat.respond([USER_MESSAGE, message], **await chat.page_fields())
+            assert await chat.messages() == [USER_MESSAGE, message]
+        assert json.dumps(await chat.events()).count("why?") == 1
 
 
-async def test_resent_message_stops_response_in_flight(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        model_response = FakeResponse()
-        async with ChatSessions(client, drain_timeout_s=5) as sessions:
-            await sessions.durable_chat_session_response(chat, [USER_MESSAGE], model_response)
-            await respond(sessions, chat, [USER_MESSAGE], {**START_EVENTS[1], "messageId": "new"})
-            model_response.emit(*START_EVENTS, text_delta("too late"), None)
-        messages, _ = await sessions.materialize_snapshot(chat)
-        assert [item["id"] for item in messages] == ["q", "new"]
-
-
-async def test_stores_files_and_tool_results_of_browser(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        question = {**USER_MESSAGE, "parts": [IMAGE]}
+async def test_accepts_only_first_result_of_client_tool(server: Server) -> None:
+    async with new_chat(server) as chat:
         result = {"type": "tool-result", "toolCallId": "c", "content": '{"legs":4}', "state": "complete"}
-        async with ChatSessions(client) as sessions:
-            await respond(sessions, chat, [question], *START_EVENTS, *TOOL_EVENTS)
-            await respond(sessions, chat, [{"id": "a", "role": "assistant", "parts": [result]}])
-            (stored_question, answer), _ = await sessions.materialize_snapshot(chat)
+        body = {"messages": [{"id": "a", "role": "assistant", "parts": [result]}]}
+        await chat.respond([USER_MESSAGE], *START_EVENTS, *TOOL_EVENTS)
+        assert {reply.status_code for reply in await asyncio.gather(chat.post(body), chat.post(body))} == {202, 409}
         call = {"type": "tool-call", "id": "c", "name": "look", "arguments": "{}", "input": {}, "output": {"legs": 4}}
-        assert (stored_question, answer["parts"]) == (question, [{**call, "state": "complete"}, result])
+        assert (await chat.messages())[1]["parts"] == [{**call, "state": "complete"}, result]
 
 
-async def test_stop_does_not_create_chat(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        async with ChatSessions(client) as sessions:
-            assert (await sessions.stop_response(chat)).status_code == 204
-        assert [messages async for messages in client.list(f"sessions/{chat}")] == []
+async def test_accepts_only_first_answer_to_pending_interrupt(server: Server) -> None:
+    async with new_chat(server) as chat:
+        end = {"type": "RUN_FINISHED", "outcome": {"type": "interrupt", "interrupts": [{"id": "i"}]}}
+        await chat.respond([USER_MESSAGE], *START_EVENTS, *TOOL_EVENTS, end)
+        for key, status in (("unknown", 409), ("i", 202), ("i", 409)):
+            body = {"messages": await chat.messages(), "resume": [{"interruptId": key}]}
+            assert (await chat.post(body)).status_code == status
 
 
-async def test_page_reads_chat_at_its_id_encoded_once(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        chat_id = f"team:{chat} ä/%41?#"
-        await ChatSessions(client).open(chat_id)
-        async with httpx.AsyncClient() as browser:
-            assert (await browser.get(f"{server.url}/v1/stream/sessions/{quote(chat_id, safe='')}")).status_code == 200
-
-
-async def test_ids_that_are_invalid_in_paths_get_distinct_streams(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
-        sessions = ChatSessions(client, prefix=chat)
-        chat_ids = ["..", "hex~2e2e", "a//b", "/", "a\n", "\ud83d"]
-        for chat_id in chat_ids:
-            await sessions.open(chat_id)
-        assert len([listed async for listed in client.list(f"{chat}/")]) == len(chat_ids)
+async def test_invalid_request_and_stop_do_not_create_chat(server: Server) -> None:
+    changes = [{"id": []}, {"parts": [1]}, {"parts": [{"type": "tool-call"}]}, {"metadata": {"a": float("nan")}}]
+    message_lists = [[], [1], [USER_MESSAGE] * 2, *([{**USER_MESSAGE, **change}] for change in changes)]
+    async with new_chat(server) as chat:
+        for body in (None, {}, *({"messages": messages} for messages in message_lists)):
+            assert (await chat.post(body)).status_code == 400
+        await chat.stop("unknown")
+        assert await chat.messages() == []
+        assert [listed async for listed in chat.client.list(chat.stream.path)] == []
 
 
 async def test_drops_raw_events_and_repeated_content(server: Server) -> None:
-    async with chat_client(server) as (client, chat):
+    async with new_chat(server) as chat:
         raw, delta = {"type": "RAW", "event": "prompt"}, {**text_delta("x"), "rawEvent": "prompt"}
+        await chat.respond([USER_MESSAGE], *START_EVENTS, raw, delta)
+        assert (await chat.events())[6] == {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "x"}
+
+
+async def test_error_does_not_reach_recreated_stream(server: Server, target: str) -> None:
+    async with chat_client(server) as (_, chat_id), Client(target) as client:
         async with ChatSessions(client) as sessions:
-            await respond(sessions, chat, [], *START_EVENTS, raw, delta)
-            events = (await (await sessions.open(chat)).read()).json()
-        assert events[3] == {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "x"}
-
-
-async def test_writes_response_without_read_permission(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def deny_read(*_: object, **__: object) -> None:
-        raise PermissionDeniedError("this token may only append")
-
-    async with chat_client(server) as (client, chat):
-        async with ChatSessions(client) as sessions:
-            with monkeypatch.context() as patch:
-                patch.setattr(Stream, "read", deny_read)
-                await respond(sessions, chat, [USER_MESSAGE], *START_EVENTS, text_delta("x"))
-            messages, _ = await sessions.materialize_snapshot(chat)
-        assert [message["parts"][0]["content"] for message in messages] == ["why?", "x"]
+            chat = Chat(client, chat_id, sessions)
+            await chat.start([USER_MESSAGE], source := FakeResponse())
+            await chat.stream.delete()
+            await chat.stream.create(content_type="application/json")
+            source.emit(RuntimeError("broken"))
+        assert await chat.events() == []

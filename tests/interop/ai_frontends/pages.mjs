@@ -1,18 +1,14 @@
-// Opens each chat in several pages, built from a real frontend library and its official transport, and compares them.
-// Usage: node pages.mjs PACKAGE BACKEND_URL READ_URL CASES_JSON GUIDE_PATH
+// Opens each chat in several pages, built from the real TanStack AI client, and compares them.
+// Usage: node pages.mjs PACKAGE TRANSPORT BACKEND_URL READ_URL CASES_JSON
 import assert from "node:assert/strict"
-import { readFileSync } from "node:fs"
 import { setTimeout as sleep } from "node:timers/promises"
-import { createDurableChatTransport } from "@durable-streams/aisdk-transport"
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
+import { chatConnection } from "./tanstack.js"
 
-const [packageName, backend, readUrl, cases, guidePath] = process.argv.slice(2)
+const [packageName, transport, backend, readUrl, cases] = process.argv.slice(2)
 const library = await import(packageName)
-const isTanStack = packageName.startsWith("tanstack")
-const joinSteps = eval(`(${readFileSync(guidePath, "utf8").match(/^function joinSteps.*?^}/ms)[0]})`)
 const isIdle = (status) => status === "ready" || status === "error"
-const route = (name, id, query = {}) =>
-  `${backend}/${isTanStack ? "tanstack" : "vercel"}/${name}?${new URLSearchParams({ id, ...query })}`
+const route = (name, id) => `${backend}/${name}/${encodeURIComponent(id)}`
 
 async function call(method, name, id) {
   const response = await fetch(route(name, id), { method })
@@ -34,6 +30,8 @@ function comparable(messages) {
   const copy = JSON.parse(JSON.stringify(messages))
   for (const message of copy) {
     delete message.createdAt // The page's own clock.
+    if (JSON.stringify(message.metadata?.tanstack) === "{}") delete message.metadata.tanstack
+    if (JSON.stringify(message.metadata) === "{}") delete message.metadata
     if (packageName !== "tanstack-0") continue
     // Snapshots have the format of 1.x, which has more metadata and no step IDs.
     delete message.metadata?.tanstack
@@ -48,16 +46,26 @@ function comparable(messages) {
   return copy
 }
 
-async function openTanStackPage(id, { tools, replay } = {}) {
-  const { messages, offset } = replay ? { messages: [], offset: "-1" } : await call("GET", "history", id)
+async function connectOfficialTransport(id, replay) {
+  const { messages, offset, path } = await call("GET", "chats", id)
   const connection = durableStreamConnection({
-    sendUrl: route("send", id),
-    readUrl: `${readUrl}/sessions/${encodeURIComponent(id)}`,
-    initialOffset: offset,
+    sendUrl: route("chats", id),
+    readUrl: `${readUrl}/${path.split("/").map(encodeURIComponent).join("/")}`,
+    initialOffset: replay ? "-1" : offset,
   })
-  const chat = new library.ChatClient({ id, threadId: id, connection, tools, initialMessages: messages })
+  return { connection, initialMessages: replay ? [] : messages }
+}
+
+async function open(id, { tools, replay } = {}) {
+  const options =
+    transport === "official"
+      ? await connectOfficialTransport(id, replay)
+      : { connection: chatConnection({ api: route("chats", id), url: readUrl }) }
+  let isLoaded = transport === "official"
+  const chat = new library.ChatClient({ id, threadId: id, tools, onChunk: () => (isLoaded = true), ...options })
   chat.attach?.()
   chat.subscribe()
+  await eventually(() => assert.ok(isLoaded))
   // In a page that only watches, 0.x resets the status after the first run and never again.
   const hasStatus = packageName !== "tanstack-0" || tools !== undefined
   return {
@@ -67,35 +75,6 @@ async function openTanStackPage(id, { tools, replay } = {}) {
     isBusy: () => chat.getIsLoading() || chat.getSessionGenerating() || (hasStatus && !isIdle(chat.getStatus())),
     hasError: () => chat.getError() !== undefined,
     close: () => chat.unsubscribe(),
-  }
-}
-
-async function openVercelPage(id, { tools, beforeResume } = {}) {
-  const state = {
-    status: "ready",
-    messages: await call("GET", "history", id),
-    pushMessage: (message) => (state.messages = [...state.messages, structuredClone(message)]),
-    popMessage: () => (state.messages = state.messages.slice(0, -1)),
-    replaceMessage: (index, message) => (state.messages = state.messages.with(index, structuredClone(message))),
-    snapshot: (value) => structuredClone(value),
-  }
-  const reconnectApi = route("resume", id, { last: state.messages.at(-1)?.id ?? "" })
-  const transport = createDurableChatTransport({ api: route("send", id), reconnectApi })
-  const toolOptions = tools?.length && {
-    sendAutomaticallyWhen: library.lastAssistantMessageIsCompleteWithToolCalls,
-    async onToolCall({ toolCall: { toolName, toolCallId, input } }) {
-      chat.addToolOutput({ tool: toolName, toolCallId, output: await tools[0].execute(input) })
-    },
-  }
-  const chat = new library.AbstractChat({ id, state, transport, ...toolOptions })
-  const resumed = Promise.resolve(beforeResume).then(() => chat.resumeStream())
-  if (state.messages.length === 0) await resumed
-  return {
-    send: (text) => chat.sendMessage({ text }),
-    messages: () => comparable(joinSteps(chat.messages)),
-    isBusy: () => !isIdle(chat.status),
-    hasError: () => chat.error !== undefined,
-    close: () => {},
   }
 }
 
@@ -110,25 +89,18 @@ async function assertAgree(pages) {
 
 // The backend pauses the first response of a chat halfway. `action` is the request that lets it continue or ends it.
 async function check({ name, action, fails, shows = [], message = "Hello", hasTool, regenerates }) {
-  const id = `${name}:${packageName} ä/%41?#&+@${crypto.randomUUID()}`
-  const open = isTanStack ? openTanStackPage : openVercelPage
+  const id = `${name}:${packageName} ä%41?#&+@${crypto.randomUUID()}`
   const toolInputs = []
   const execute = async (input) => (toolInputs.push(input), { temperature: -7 })
   const tools = hasTool ? [{ __toolSide: "client", name: "weather", description: "", execute }] : []
   const pages = { sender: await open(id, { tools }) }
   try {
-    if (isTanStack) pages.otherTab = await open(id)
+    pages.otherTab = await open(id)
     const sent = pages.sender.send(message)
     await call("GET", "paused", id)
     pages.reloadedHalfway = await open(id)
-    if (!isTanStack) pages.finishedWhileLoading = await open(id, { beforeResume: sent })
     await call("POST", action, id)
     await sent
-    if (hasTool && !isTanStack) {
-      // These pages follow only one response, and the sender has requested a second one.
-      delete pages.reloadedHalfway
-      delete pages.finishedWhileLoading
-    }
     await assertAgree(pages)
     await eventually(() => {
       for (const page of Object.values(pages)) assert.equal(page.hasError(), fails)
@@ -138,14 +110,14 @@ async function check({ name, action, fails, shows = [], message = "Hello", hasTo
     const shown = JSON.stringify(pages.sender.messages())
     for (const text of shows) assert.ok(shown.includes(JSON.stringify(text).slice(1, -1)), `missing: ${text}`)
     pages.reloadedAfterEnd = await open(id)
-    if (isTanStack) pages.replayed = await open(id, { replay: true })
+    pages.replayed = await open(id, { replay: true })
     await assertAgree(pages)
 
     await (regenerates ? pages.sender.regenerate() : pages.sender.send("Next"))
     assert.ok(!pages.sender.hasError())
     assert.match(JSON.stringify(pages.sender.messages().at(-1)), /Next answer/)
     pages.reloadedAfterNext = await open(id)
-    await assertAgree(isTanStack ? pages : { sender: pages.sender, reloadedAfterNext: pages.reloadedAfterNext })
+    await assertAgree(pages)
   } finally {
     for (const page of Object.values(pages)) page.close()
   }

@@ -1,0 +1,58 @@
+"""Conversion of a TanStack AI chat to the input of an AG-UI agent. Performs no I/O."""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+from uuid import uuid4
+
+from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.providers.fields import get_object, get_objects, to_text
+
+
+def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the fields of a ``RunAgentInput``, for an agent framework such as pydantic-ai.
+
+    Args:
+        chat_id: The chat ID, which becomes the thread ID.
+        body: The page's request. It supplies the client tools, the approvals and the forwarded properties.
+        messages: The messages that ``ChatSessions`` passes to ``generate``.
+
+    Returns:
+        A JSON object with AG-UI's field names.
+    """
+    return {
+        "threadId": chat_id,
+        "runId": uuid4().hex,
+        "messages": [converted for message in messages for converted in _convert_message(message)],
+        "tools": get_objects(body, "tools"),
+        "resume": get_objects(body, "resume"),
+        "forwardedProps": get_object(body, "data"),
+        "context": [],
+        "state": None,
+    }
+
+
+def _convert_message(message: Chunk) -> Iterator[Chunk]:
+    """Yield one AG-UI message for a user's message, and one for each part of an assistant's message."""
+    if message["role"] == "user":
+        parts = [
+            {"type": "text", "text": part.get("content")} if part["type"] == "text" else part
+            for part in message["parts"]
+        ]
+        yield {"id": message["id"], "role": "user", "content": parts}
+        return
+    for index, part in enumerate(message["parts"]):
+        fields = {"id": f"{message['id']}-{index}" if index else message["id"], "role": message["role"]}
+        match part:
+            case {"type": "text", "content": text} | {"type": "structured-output", "raw": text}:
+                yield {**fields, "content": text}
+            case {"type": "thinking", "content": text}:
+                yield {**fields, "role": "reasoning", "content": text, "encryptedValue": part.get("signature")}
+            case {"type": "tool-call", "id": call_id, "name": name}:
+                # A call that was stopped has incomplete arguments and no input.
+                function = {"name": name, "arguments": json.dumps(part.get("input", {}), ensure_ascii=False)}
+                yield {**fields, "toolCalls": [{"id": call_id, "type": "function", "function": function}]}
+            case {"type": "tool-result", "toolCallId": call_id, "content": content}:
+                yield {**fields, "role": "tool", "toolCallId": call_id, "content": to_text(content)}
+            case _:
+                pass

@@ -1,0 +1,44 @@
+export type ChatConnection = {
+    /**
+     * Called by TanStack AI.
+     */
+    subscribe: (signal?: AbortSignal) => AsyncIterable<any>;
+    /**
+     * Called by
+     * TanStack AI.
+     */
+    send: (messages: any[], data?: object, signal?: AbortSignal, run?: any) => Promise<void>;
+    /**
+     * Called by the `stop` of TanStack AI, but only in the page that sent.
+     */
+    cancelRun: () => Promise<void>;
+    /**
+     * Stops the latest response that this page has seen or requested.
+     */
+    stop: () => Promise<void>;
+};
+export type History = {
+    messages: any[];
+    path: string;
+    offset: string;
+    lastResponseId: string;
+    responseId: string;
+};
+/**
+ * @typedef {object} ChatConnection
+ * @property {(signal?: AbortSignal) => AsyncIterable<any>} subscribe Called by TanStack AI.
+ * @property {(messages: any[], data?: object, signal?: AbortSignal, run?: any) => Promise<void>} send Called by
+ *   TanStack AI.
+ * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
+ * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested.
+ */
+/** @typedef {{messages: any[], path: string, offset: string, lastResponseId: string, responseId: string}} History */
+/**
+ * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
+ * @param {import("./durable-streams.js").Options & {api: string}} options `api` is the backend's URL for the chat,
+ *   without a query. The other options are those of `connect`. `fetch` and `credentials` also apply to the backend.
+ * @returns {ChatConnection}
+ */
+export declare function chatConnection({ api, ...options }: import("./durable-streams.js").Options & {
+    api: string;
+}): ChatConnection;

@@ -1,0 +1,191 @@
+// A connection adapter for TanStack AI 1.x, whose backend is the Python SDK's `ChatSessions`.
+// The requests are specified in docs/reference/tanstack-ai.md. SPDX-License-Identifier: Apache-2.0
+import { connect, ReadError } from "./durable-streams.js";
+
+const RESPONSE_STARTED = "durable-streams.response-started";
+const MESSAGES_REPLACED = "durable-streams.messages-replaced";
+const RETRY_MS = 1000;
+const TERMINAL_TYPES = ["RUN_FINISHED", "RUN_ERROR"];
+/** The end of a run after which a request keeps waiting for another run. The same run can be replayed later. */
+const INTERMEDIATE = { type: "RUN_FINISHED", finishReason: "tool_calls", outcome: undefined };
+/** The end of a run after which TanStack AI neither executes tools nor asks for approvals. */
+const CANCELLED = { finishReason: "stop", outcome: { type: "cancelled" } };
+
+/**
+ * @typedef {object} ChatConnection
+ * @property {(signal?: AbortSignal) => AsyncIterable<any>} subscribe Called by TanStack AI.
+ * @property {(messages: any[], data?: object, signal?: AbortSignal, run?: any) => Promise<void>} send Called by
+ *   TanStack AI.
+ * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
+ * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested.
+ */
+
+/** @typedef {{messages: any[], path: string, offset: string, lastResponseId: string, responseId: string}} History */
+
+/**
+ * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
+ * @param {import("./durable-streams.js").Options & {api: string}} options `api` is the backend's URL for the chat,
+ *   without a query. The other options are those of `connect`. `fetch` and `credentials` also apply to the backend.
+ * @returns {ChatConnection}
+ */
+export function chatConnection({ api, ...options }) {
+  const streams = connect(options);
+  const root = String([options.url].flat()[0]).replace(/\/?$/, "/");
+  const state = new ClientState();
+  let reading = new AbortController();
+  /** @type {Promise<History | undefined> | undefined} The reply to the page's request, until the page shows it. */
+  let reply;
+  /** The latest response that the page knows of. */
+  let responseId = "";
+  /** The response up to which the page has all messages. It is empty while the page has unconfirmed changes. */
+  let lastResponseId = "";
+  /** The response whose tool results the page has sent. Even if that has failed, the tools must not run again. */
+  let answeredId = "";
+
+  /** @type {(url: string, init: RequestInit) => Promise<Response>} */
+  const callBackend = (url, init) =>
+    (options.fetch ?? fetch)(url, { credentials: options.credentials, ...init }).then(checkStatus);
+
+  /**
+   * Yield the history and the events after it, until another page replaces messages.
+   * @param {AbortSignal} signal
+   */
+  async function* follow(signal) {
+    const accepted = await reply;
+    /** @type {History} */
+    const history = accepted ?? (await (await callBackend(api, { signal })).json());
+    signal.throwIfAborted();
+    reply = undefined;
+    responseId = history.responseId;
+    yield* accepted ? state.abandon() : state.reset();
+    yield* state.replaceMessages(history.messages);
+    lastResponseId = history.lastResponseId;
+
+    const url = root + history.path.split("/").map(encodeURIComponent).join("/");
+    for (let offset = history.offset; ; ) {
+      const query = new URLSearchParams({ offset, live: "long-poll" });
+      const page = await streams.fetch(`${url}?${query}`, { signal }).then(checkStatus);
+      offset = page.headers.get("stream-next-offset") ?? offset;
+      /** @type {any[]} */
+      const events = page.status === 204 ? [] : await page.json();
+      for (const [index, event] of events.entries()) {
+        const name = event.type === "CUSTOM" && event.name;
+        if (name === MESSAGES_REPLACED) return;
+        const isReplay = lastResponseId !== responseId;
+        if (name === RESPONSE_STARTED) {
+          if (!isReplay) {
+            yield* state.reset();
+            responseId = event.value;
+          }
+          lastResponseId = event.value;
+        }
+        const isAnswered =
+          event.type === "RUN_FINISHED" &&
+          (lastResponseId === answeredId || events.slice(index).some((later) => later.name === RESPONSE_STARTED));
+        if (isReplay && TERMINAL_TYPES.includes(event.type)) yield { ...event, ...INTERMEDIATE };
+        else yield isAnswered ? { ...event, ...CANCELLED } : event;
+      }
+      if (page.headers.has("stream-closed")) throw new ReadError({ status: 410, message: "the chat is closed" });
+    }
+  }
+
+  /** @type {ChatConnection["subscribe"]} */
+  async function* subscribe(signal = new AbortController().signal) {
+    while (!signal.aborted) {
+      reading = new AbortController();
+      const interrupted = AbortSignal.any([signal, reading.signal]);
+      try {
+        for await (const event of follow(interrupted)) {
+          interrupted.throwIfAborted();
+          state.observe(event);
+          yield event;
+          interrupted.throwIfAborted();
+        }
+      } catch (error) {
+        if (interrupted.aborted) continue;
+        if (error instanceof ReadError && error.status < 500 && error.status !== 429) throw error;
+        options.onRetry?.(/** @type {Error} */ (error));
+        await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+      }
+    }
+  }
+
+  /** @type {ChatConnection["send"]} */
+  async function send(messages, data, _signal, { runId, clientTools: tools, resume, headers: runHeaders }) {
+    const body = JSON.stringify({ messages, data: { ...data, lastResponseId }, runId, tools, resume });
+    const headers = { ...runHeaders, "content-type": "application/json" };
+    const isToolResult = messages.at(-1)?.role === "assistant" && !resume;
+    if (isToolResult) answeredId = lastResponseId;
+    // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
+    reading.abort();
+    lastResponseId = "";
+    state.requestedId = runId;
+    // The request is never aborted, because a stop needs the response ID in its reply.
+    const request = Promise.resolve(reply)
+      .then(() => callBackend(api, { method: "POST", headers, body }))
+      .then((response) => response.json());
+    reply = request.catch(() => undefined);
+    await request.catch((error) => {
+      // Every open page executes a client tool, and the backend accepts only the first result.
+      if (!isToolResult || error.status !== 409) throw error;
+    });
+  }
+
+  async function stop() {
+    const id = reply ? (await reply)?.responseId : responseId;
+    if (id) await callBackend(`${api}/stop/${id}`, { method: "POST" });
+  }
+
+  return { subscribe, send, stop, cancelRun: stop };
+}
+
+/** The state of the TanStack AI client, which a connection can change only through events. */
+class ClientState {
+  /** The ID that TanStack AI has given to the page's latest request. */
+  requestedId = "";
+  /** @type {Set<string>} */
+  #runIds = new Set();
+  /** @type {Set<string>} */
+  #activityIds = new Set();
+
+  /** @param {any} event */
+  observe({ type, runId, messageId }) {
+    if (type === "RUN_STARTED") this.#runIds.add(runId);
+    if (TERMINAL_TYPES.includes(type)) this.#runIds.delete(runId);
+    if (type === "ACTIVITY_SNAPSHOT") this.#activityIds.add(messageId);
+  }
+
+  /** @param {any[]} messages */
+  *replaceMessages(messages) {
+    // A snapshot keeps the activities that it omits, so they first become ordinary messages.
+    const activities = [...this.#activityIds].map((id) => ({ id, role: "user", parts: [] }));
+    if (activities.length > 0) yield { type: "MESSAGES_SNAPSHOT", messages: [...messages, ...activities] };
+    yield { type: "MESSAGES_SNAPSHOT", messages };
+  }
+
+  /** End the active runs, but not the page's request. */
+  abandon() {
+    return [...this.#runIds].map((runId) => ({ ...INTERMEDIATE, runId }));
+  }
+
+  /** End the active runs and the page's request, and withdraw pending approvals by replacing them with an empty list. */
+  *reset() {
+    const resetId = `reset-${Math.random()}`;
+    /** @type {(runId: string, end: object) => any[]} */
+    const emptyRun = (runId, end) => [
+      { type: "RUN_STARTED", runId },
+      { type: "RUN_FINISHED", runId, ...end },
+    ];
+    yield* this.abandon();
+    yield* emptyRun(resetId, { outcome: { type: "interrupt", interrupts: [] } });
+    // While a request is waiting, TanStack AI attributes that list to the request's run.
+    if (this.requestedId) yield* emptyRun(this.requestedId, CANCELLED);
+    yield* emptyRun(resetId, CANCELLED);
+  }
+}
+
+/** @param {Response} response */
+async function checkStatus(response) {
+  if (response.ok) return response;
+  throw new ReadError({ status: response.status, message: (await response.text()) || undefined });
+}

@@ -1,0 +1,126 @@
+"""A backend process for test_tanstack_sequences.py. The last word of a question selects the model's behavior.
+
+Usage: python -m tests.interop.tanstack_backend LISTENER_FD HTTP_URL GRPC_ADDRESS SIGNING_KEY
+"""
+
+import asyncio
+import contextlib
+import socket
+import sys
+from collections.abc import AsyncIterator
+from typing import Any
+from uuid import uuid4
+
+import uvicorn
+from ag_ui.core import RunAgentInput
+from fastapi import FastAPI, Request, Response
+from pydantic_ai import Agent, DeferredToolRequests, Tool
+from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, FunctionModel
+from pydantic_ai.ui.ag_ui import AGUIAdapter
+
+from durable_streams_client import Client, tokens
+from durable_streams_client.ai import ChatSessions, ReadProxy, ag_ui_events, ag_ui_run_input, tenant_prefix
+
+SLOW_TOKEN_COUNT = 8
+SLOW_INTERVAL_S = 2.5
+"""A slow answer outlasts an access token, including the 10 seconds of clock skew that the server tolerates."""
+
+
+async def play(behavior: str) -> AsyncIterator[tuple[str, str]]:
+    """Yield the kind and the text of each delta. A behavior that ends with ``-hangs`` waits for a stop halfway."""
+    kind = behavior.removesuffix("-hangs")
+    deltas = {
+        "text": [("content", "An "), ("content", "answer")],
+        "slow": [("content", str(index)) for index in range(SLOW_TOKEN_COUNT)],
+        "reasoning": [("reasoning_content", "Hm"), ("content", "An answer")],
+    }.get(kind, [("name", kind), ("arguments", '{"city":'), ("arguments", '"Oslo"}')])
+    for delta in deltas[:-1]:
+        yield delta
+        await asyncio.sleep(SLOW_INTERVAL_S if kind == "slow" else 0.005)
+    if kind != behavior:
+        await asyncio.Event().wait()
+    yield deltas[-1]
+
+
+async def call_model(messages: list[Any]) -> AsyncIterator[Any]:
+    behavior = messages[-1]["parts"][0]["content"].split()[-1] if messages[-1]["role"] == "user" else "text"
+    call_id = uuid4().hex
+    async for kind, text in play(behavior):
+        call = {"index": 0, "id": call_id, "function": {kind: text}}
+        yield {"choices": [{"delta": {kind: text} if kind.endswith("content") else {"tool_calls": [call]}}]}
+    yield {"choices": [{"delta": {}, "finish_reason": "stop"}]}
+
+
+async def call_agent_model(messages: list[Any], _info: object) -> AsyncIterator[Any]:
+    parts = [part for message in messages for part in message.parts]
+    calls, results = ([p.tool_call_id for p in parts if p.part_kind == kind] for kind in ("tool-call", "tool-return"))
+    assert calls == results, "a provider requires one result for each call"
+    behavior = "text"
+    if parts[-1].part_kind == "user-prompt":
+        content = parts[-1].content
+        behavior = (content if isinstance(content, str) else content[0]).split()[-1]
+    async for kind, text in play(behavior):
+        yield {
+            "content": text,
+            "reasoning_content": {0: DeltaThinkingPart(content=text)},
+            "name": {1: DeltaToolCall(name=text, tool_call_id=uuid4().hex)},
+            "arguments": {1: DeltaToolCall(json_args=text)},
+        }[kind]
+
+
+async def visit(city: str) -> str:
+    return f"Visited {city}"
+
+
+def make_app(sessions: ChatSessions, key: str) -> FastAPI:
+    app = FastAPI()
+    tools = [Tool(visit, name="server_tool"), Tool(visit, name="server_approval", requires_approval=True)]
+    agent = Agent(FunctionModel(stream_function=call_agent_model), tools=tools, output_type=[str, DeferredToolRequests])
+
+    @app.get("/chats/{chat_id}")
+    async def history(chat_id: str, request: Request) -> Response:
+        return await sessions.history_response(chat_id, tenant=request.cookies["user"])
+
+    @app.post("/chats/{chat_id}")
+    async def send(chat_id: str, body: dict[str, Any], request: Request) -> Response:
+        def generate(messages: list[Any]) -> Any:
+            if chat_id.startswith("agent"):
+                return AGUIAdapter(agent, RunAgentInput(**ag_ui_run_input(chat_id, body, messages))).run_stream()
+            return ag_ui_events(call_model(messages), chat_id)
+
+        return await sessions.send_response(chat_id, body, generate, tenant=request.cookies["user"])
+
+    @app.post("/chats/{chat_id}/stop/{response_id}")
+    async def stop(chat_id: str, response_id: str, request: Request) -> Response:
+        return await sessions.stop_response(chat_id, response_id, tenant=request.cookies["user"])
+
+    @app.get("/chats/{chat_id}/messages")
+    async def stored_messages(chat_id: str, request: Request) -> list[Any]:
+        return await sessions.messages(chat_id, tenant=request.cookies["user"])
+
+    @app.get("/token")
+    async def token(request: Request) -> str:
+        return tokens.mint(key, read=tenant_prefix(request.cookies["user"]), ttl_s=1)
+
+    return app
+
+
+def is_own_stream(request: Request, path: str) -> bool:
+    return path.startswith(tenant_prefix(request.cookies["user"]))
+
+
+async def main(listener_fd: str, url: str, address: str, key: str) -> None:
+    token = tokens.mint(key, allow=["all:tenants/"])
+    async with (
+        Client(address, token=token) as client,
+        ChatSessions(client, flush_interval_s=0.005, lease_duration_s=30) as sessions,
+        contextlib.aclosing(ReadProxy(url, is_own_stream, headers={"authorization": f"Bearer {token}"})) as proxy,
+    ):
+        app = make_app(sessions, key)
+        app.mount("/streams", proxy)
+        config = uvicorn.Config(app, log_config=None, ws="none", timeout_keep_alive=600)
+        await uvicorn.Server(config).serve([socket.socket(fileno=int(listener_fd))])
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))
