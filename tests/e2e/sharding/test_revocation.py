@@ -1,6 +1,8 @@
 """Logout on three nodes with two shards and a gateway."""
 
 import asyncio
+import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -62,7 +64,7 @@ class User:
     async def follow(self, target: str, path: str) -> None:
         """Follow a stream with the SDK, which uses long polls if the target is a URL."""
         client = await self._stack.enter_async_context(Client(target, token=self.token))
-        messages = aiter(client.stream(path).follow())
+        messages = client.stream(path).consume().iter_json()
         await anext(messages)
 
         async def expect_rejection() -> None:
@@ -124,3 +126,21 @@ async def test_logout_ends_live_reads_everywhere(deployment: Deployment) -> None
         await asyncio.to_thread(gateway.kill)
         await asyncio.to_thread(gateway.start)
         assert [(await user.http.get(whoami)).status_code for user in (ann, bob, returning)] == [401, 401, 200]
+
+
+async def test_rejects_revocable_tokens_while_shard_zero_is_down(deployment: Deployment) -> None:
+    url = deployment.gateway.stream(deployment.paths[1])
+    async with AsyncExitStack() as stack:
+        ann, service = User(stack, "ann"), User(stack, "")
+        (await ann.http.put(url, json=["hello"])).raise_for_status()
+        for user in (ann, service):
+            await user.read_sse(f"{url}?offset=-1&live=sse")
+        async with AsyncExitStack() as outage:
+            for pid in deployment.cluster.shard_pids(0).values():
+                os.kill(pid, signal.SIGSTOP)
+                outage.callback(os.kill, pid, signal.SIGCONT)
+            await asyncio.wait_for(ann.reads[0], 30)
+            assert [(await user.http.get(url)).status_code for user in (ann, service)] == [503, 200]
+            assert not service.reads[0].done()
+        async with Client(deployment.gateway.url, token=ann.token) as client:
+            await client.stream(deployment.paths[1]).head()  # The SDK retries after a 503.
