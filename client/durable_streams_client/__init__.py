@@ -72,14 +72,16 @@ from durable_streams_client.errors import (
 from durable_streams_client.streams.consumer import Consumer, FileOffsetStore, OffsetStore
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.subscription import Subscription
-from durable_streams_client.subscriptions.worker import Worker, WorkItem
+from durable_streams_client.subscriptions.worker import Worker
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     NOW,
     START,
     AppendResult,
+    Checkpoint,
     CreateResult,
     HeadResult,
     ListedStream,
@@ -103,6 +105,7 @@ __all__ = [
     "AppendResult",
     "AuthenticationError",
     "BadRequestError",
+    "Checkpoint",
     "Claim",
     "ClaimedError",
     "Client",
@@ -142,6 +145,7 @@ __all__ = [
     "RepositoryError",
     "ResultTooLargeError",
     "RetentionGoneError",
+    "RetryPolicy",
     "SeqConflictError",
     "SequenceGapError",
     "StorageFullError",

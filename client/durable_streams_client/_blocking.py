@@ -14,7 +14,7 @@ from durable_streams_client import client
 from durable_streams_client._loop_thread import LoopThread, next_or_none
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams import consumer, producer, stream
-from durable_streams_client.subscriptions import claim, subscription, worker
+from durable_streams_client.subscriptions import attempts, claim, subscription, worker
 from durable_streams_client.types import AppendResult, Page
 
 T = TypeVar("T")
@@ -167,9 +167,12 @@ class Claim(Wrapper[claim.Claim]):
 class Worker(Wrapper[worker.Worker]):
     """A blocking iterator of ``WorkItem``. Requesting the next item marks the previous one as processed.
 
-    Iterate inside a ``with`` block. An exception or ``break`` releases the current item and all later ones to another
-    worker. If a worker crashes, its work is released when its lease expires. Delivery is therefore at least once.
+    Iterate inside a ``with`` block.
+
+    An exception that leaves the block counts as a failed attempt of the current item. Call ``fail`` to report one and
+    continue. ``break``, cancellation and ``KeyboardInterrupt`` release the item without counting an attempt. If a
+    worker crashes, its item is repeated when its lease expires. Delivery is therefore at least once.
     """
 
-    def __iter__(self) -> Iterator[worker.WorkItem]:
+    def __iter__(self) -> Iterator[attempts.WorkItem]:
         return self.loop.iterate(self.inner)

@@ -8,6 +8,7 @@ from typing import Self
 from durable_streams_client._internal import encoding
 from durable_streams_client.streams.prefix import PrefixFollower
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.subscription import Subscription
 from durable_streams_client.subscriptions.worker import Worker
 from durable_streams_client.transport.base import DEFAULT_TARGET, Transport
@@ -112,7 +113,7 @@ class Client:
         *,
         subscription: str = "",
         name: str = "",
-        max_bytes: int = 0,
+        retry: RetryPolicy | None = None,
         idle_s: float | None = None,
     ) -> Worker:
         """Create a worker that processes the pending data of one or more subscriptions.
@@ -121,8 +122,7 @@ class Client:
             wake_stream: Serve all subscriptions that use this wake stream. Each is leased to one worker at a time.
             subscription: Serve only this subscription. ``wake_stream`` may then be omitted.
             name: The display name of the lease holder. Defaults to a unique name.
-            max_bytes: The maximum size of a work item, unless a single append is larger. 0 selects the server's limit,
-                about 1 MiB. Ignored over HTTP.
+            retry: How to retry a failing message. Defaults to ``RetryPolicy()``.
             idle_s: Stop after this many seconds without work. None waits indefinitely.
 
         Returns:
@@ -138,7 +138,7 @@ class Client:
             wake_stream=wake_stream,
             subscription=subscription,
             name=name,
-            max_bytes=max_bytes,
+            retry=retry,
             idle_s=idle_s,
         )
 

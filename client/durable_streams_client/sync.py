@@ -28,6 +28,7 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.consumer import OffsetStore
 from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.streams.stream import DEFAULT_MAX_TOTAL_BYTES
+from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.transport.base import DEFAULT_TARGET
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.tls import Tls
@@ -135,7 +136,7 @@ class Client(_blocking.Client):
         *,
         subscription: str = "",
         name: str = "",
-        max_bytes: int = 0,
+        retry: RetryPolicy | None = None,
         idle_s: float | None = None,
     ) -> "Worker":
         """Create a worker that processes the pending data of one or more subscriptions.
@@ -144,8 +145,7 @@ class Client(_blocking.Client):
             wake_stream: Serve all subscriptions that use this wake stream. Each is leased to one worker at a time.
             subscription: Serve only this subscription. ``wake_stream`` may then be omitted.
             name: The display name of the lease holder. Defaults to a unique name.
-            max_bytes: The maximum size of a work item, unless a single append is larger. 0 selects the server's limit,
-                about 1 MiB. Ignored over HTTP.
+            retry: How to retry a failing message. Defaults to ``RetryPolicy()``.
             idle_s: Stop after this many seconds without work. None waits indefinitely.
 
         Returns:
@@ -155,8 +155,7 @@ class Client(_blocking.Client):
             ValueError: Both ``wake_stream`` and ``subscription`` are empty.
         """
         return Worker(
-            self.loop,
-            self.inner.worker(wake_stream, subscription=subscription, name=name, max_bytes=max_bytes, idle_s=idle_s),
+            self.loop, self.inner.worker(wake_stream, subscription=subscription, name=name, retry=retry, idle_s=idle_s)
         )
 
     def list(
@@ -1031,6 +1030,40 @@ class Subscription(_blocking.Subscription):
         """
         self.loop.run(self.inner.unlink(*paths, timeout_s=timeout_s))
 
+    def skip(self, path: str, *, timeout_s: float | None = None) -> None:
+        """Mark the failing message of a stream as processed, without dead-lettering it.
+
+        Args:
+            path: The stream's path.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            BadRequestError: The stream has no failing message.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect. Call ``read`` to find out.
+        """
+        self.loop.run(self.inner.skip(path, timeout_s=timeout_s))
+
+    def replay(self, path: str) -> int:
+        """Append a stream's dead letters to it again. Each is replayed once, even if the call is repeated.
+
+        All readers and subscriptions of the stream receive the replayed messages.
+
+        Args:
+            path: The path of the stream that the messages came from.
+
+        Returns:
+            The number of messages that this call appended.
+
+        Raises:
+            StreamNotFoundError: The stream or its dead-letter stream does not exist.
+            StreamClosedError: The stream is closed.
+            ValueError: The dead-letter stream holds other data.
+            UnavailableError, OutcomeUnknownError: The replay is incomplete. Repeat the call.
+        """
+        return self.loop.run(self.inner.replay(path))
+
     def claim(self, worker: str, *, idempotency_key: str = "", timeout_s: float | None = None) -> "Claim":
         """Acquire the lease on the pending work (PROTOCOL 7.2). Most callers should use ``Worker`` instead.
 
@@ -1055,19 +1088,18 @@ class Subscription(_blocking.Subscription):
             self.loop, self.loop.run(self.inner.claim(worker, idempotency_key=idempotency_key, timeout_s=timeout_s))
         )
 
-    def worker(self, name: str = "", *, max_bytes: int = 0, idle_s: float | None = None) -> "Worker":
+    def worker(self, name: str = "", *, retry: RetryPolicy | None = None, idle_s: float | None = None) -> "Worker":
         """Create a worker that processes this subscription's pending data.
 
         Args:
             name: The display name of the lease holder. Defaults to a unique name.
-            max_bytes: The maximum size of a work item, unless a single append is larger. 0 selects the server's limit,
-                about 1 MiB. Ignored over HTTP.
+            retry: How to retry a failing message. Defaults to ``RetryPolicy()``.
             idle_s: Stop after this many seconds without work. None waits indefinitely.
 
         Returns:
             The worker. Enter it as a context manager, then iterate over it.
         """
-        return Worker(self.loop, self.inner.worker(name, max_bytes=max_bytes, idle_s=idle_s))
+        return Worker(self.loop, self.inner.worker(name, retry=retry, idle_s=idle_s))
 
 
 class Claim(_blocking.Claim):
@@ -1134,14 +1166,25 @@ class Claim(_blocking.Claim):
 class Worker(_blocking.Worker):
     """A blocking iterator of ``WorkItem``. Requesting the next item marks the previous one as processed.
 
-    Iterate inside a ``with`` block. An exception or ``break`` releases the current item and all later ones to another
-    worker. If a worker crashes, its work is released when its lease expires. Delivery is therefore at least once.
+    Iterate inside a ``with`` block.
+
+    An exception that leaves the block counts as a failed attempt of the current item. Call ``fail`` to report one and
+    continue. ``break``, cancellation and ``KeyboardInterrupt`` release the item without counting an attempt. If a
+    worker crashes, its item is repeated when its lease expires. Delivery is therefore at least once.
     """
 
     @property
     def name(self) -> str:
         """The name that other workers see as the lease holder."""
         return self.inner.name
+
+    def fail(self, error: Exception) -> None:
+        """Report that the current item of the iteration has failed, so that it is retried or dead-lettered.
+
+        Args:
+            error: The cause, which is logged and appears in the subscription's status.
+        """
+        self.loop.call(lambda: self.inner.fail(error))
 
     def close(self) -> None:
         """Acknowledge the processed work and release the rest.

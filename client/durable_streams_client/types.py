@@ -441,6 +441,31 @@ class SubscriptionSpec:
     description: str | None = None
 
 
+DEAD_LETTER_INFIX = ".dead-letters/"
+"""The text between a stream's path and a subscription's name in the path of their dead-letter stream."""
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A worker's progress within the append that follows an acknowledged offset. It extends the protocol."""
+
+    checksum: int = 0
+    """A nonzero value that identifies the append's content, which compaction can change. 0 before the first attempt."""
+    processed: int = 0
+    """The number of the append's messages that are processed."""
+    failures: int = 0
+    """The number of failed attempts to process the next message."""
+    error: str = ""
+    """The cause of the last failure of that message."""
+    running: bool = False
+    """Whether an attempt has started and not ended. In a claim, it means that the previous worker was lost."""
+    dead_letters: int = 0
+    """The number of the stream's messages that were ever dead-lettered, including those that were replayed."""
+
+
+NO_CHECKPOINT = Checkpoint()
+
+
 @dataclass(frozen=True, slots=True)
 class LinkedStream:
     """A stream that belongs to a subscription."""
@@ -452,6 +477,8 @@ class LinkedStream:
     """The offset before which all data is acknowledged."""
     backlog_bytes: int | None = field(default=None, kw_only=True)
     """The size of the unacknowledged data. None in a claim, or if the server does not report it."""
+    checkpoint: Checkpoint = field(default=NO_CHECKPOINT, kw_only=True)
+    """The progress and the failures after ``offset``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -475,7 +502,7 @@ class Backlog:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryFailure:
-    """A failed attempt to deliver a wake to a webhook or a wake stream."""
+    """A failed attempt to deliver a wake to a webhook or a wake stream, or to process a message."""
 
     message: str
     """The cause. It may name the webhook's host, so only the owner and administrators receive the details."""
@@ -493,7 +520,7 @@ class SubscriptionInfo:
     id: str
     type: SubscriptionType
     status: Literal["active", "failed", "suspended"]
-    """``failed`` if the last attempt to deliver a wake failed. The server keeps retrying.
+    """``failed`` if the last attempt to deliver a wake or to process a message failed. It will be retried.
 
     ``suspended`` if the subscription's credential was revoked or lost a scope. It wakes no worker until it is resumed.
     """
@@ -511,7 +538,7 @@ class SubscriptionInfo:
     backlog: Backlog | None
     """None if the server does not report it."""
     last_error: DeliveryFailure | None
-    """The last failed delivery. None once a delivery succeeds or a worker claims the wake."""
+    """The cause of the status ``failed``."""
     holder: str | None
     """The worker that holds the lease."""
     generation: int
@@ -547,6 +574,9 @@ class StreamAck:
 
     path: str
     offset: Offset
+    checkpoint: Checkpoint = NO_CHECKPOINT
+    retry_after_ms: int = 0
+    """The backoff, during which the server withholds the stream from all workers."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -135,6 +135,12 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     ),
     "DurableStreamsBackupMissing": faulty_series(last_backup_series(-3 * 86400)),
     "DurableStreamsInMemoryMode": faulty_series(series("storage_durable", constant(0), pod="s-1")),
+    "DurableStreamsSubscriptionFailing": faulty_series(
+        series("subscriptions", constant(1), pod="s-1", state="failing")
+    ),
+    "DurableStreamsMessagesDeadLettered": faulty_series(
+        series("subscription_dead_letters_total", counter(1), pod="s-1")
+    ),
     "DurableStreamsPostgresSyncDown": faulty_series(
         series("postgres_active", constant(0), pod="c-1", slot="app"), without=("c-0",)
     ),

@@ -2,9 +2,11 @@
 
 import argparse
 import asyncio
+import contextlib
 import dataclasses
 import json
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Mapping, Sequence
@@ -15,9 +17,10 @@ from durable_streams_client.cli.output import format_table_lines, print_lines
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.cli.streams import format_page_text
 from durable_streams_client.client import Client
-from durable_streams_client.subscriptions.worker import WorkItem
+from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
 from durable_streams_client.types import SubscriptionInfo
 
+_TERMINATION_GRACE_S = 10.0
 _DESCRIPTION = """\
 Manage subscriptions. A subscription tracks the processed offset of many streams. When there is new data, it wakes a
 webhook or one of any number of workers. Only one worker holds a subscription's lease at a time.
@@ -33,10 +36,10 @@ examples:
 {common.EXIT_CODES}
 """
 _WORK = """\
-Run COMMAND for each work item, with the new data on its standard input (one JSON message per line) and with
+Run COMMAND for each message, with the message on its standard input and with
 DURABLE_STREAMS_PATH, DURABLE_STREAMS_SUBSCRIPTION and DURABLE_STREAMS_GENERATION in its environment. Exit code 0
-acknowledges the item. If COMMAND fails, this worker releases the item, so that another worker can claim it, and then
-exits with an error. Without COMMAND, print the new data.
+acknowledges the message. If COMMAND fails, the message is retried with backoff, and finally moved to the stream
+PATH.dead-letters/ID. Without COMMAND, print the new data.
 """
 
 
@@ -84,10 +87,21 @@ def _configure(parser: CommandParser) -> None:
     unlink = add_action("unlink", "remove streams from a subscription", _unlink)
     for child in (link, unlink):
         child.add_argument("paths", metavar="PATH", type=argtypes.stream_path, nargs="+", help="a stream's path")
+    skip = add_action("skip", "mark the failing message of a stream as processed", _skip)
+    replay = add_action("replay", "append a stream's dead letters to it again", _replay)
+    for child in (skip, replay):
+        child.add_argument("path", metavar="PATH", type=argtypes.stream_path, help="the stream's path")
     work = add_action("work", "run a worker", _work)
     work.usage = "durable-streams sub work [OPTIONS] ID [-- COMMAND ...]"
     work.add_argument("--wake-stream", metavar="PATH", help="serve all subscriptions that use this wake stream")
     work.add_argument("--idle", metavar="TIME", type=argtypes.seconds, help="exit after this long without work")
+    retry = RetryPolicy()
+    for flag, metavar, parse, default, summary in (
+        ("--max-attempts", "N", argtypes.positive_int, retry.max_attempts, "attempts per message (default 5)"),
+        ("--retry-delay", "TIME", argtypes.seconds, retry.delay_s, "first backoff, which then doubles (default 1s)"),
+        ("--attempt-timeout", "TIME", argtypes.seconds, retry.timeout_s, "time limit of COMMAND (default 10m)"),
+    ):
+        work.add_argument(flag, metavar=metavar, type=parse, default=default, help=summary)
 
 
 def _handle(command: common.ClientCommand, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
@@ -142,9 +156,20 @@ async def _unlink(client: Client, options: argparse.Namespace) -> int:
     return common.EXIT_OK
 
 
+async def _skip(client: Client, options: argparse.Namespace) -> int:
+    await client.subscription(options.id).skip(options.path)
+    return common.EXIT_OK
+
+
+async def _replay(client: Client, options: argparse.Namespace) -> int:
+    return _print(f"replayed messages: {await client.subscription(options.id).replay(options.path)}")
+
+
 async def _work(client: Client, options: argparse.Namespace) -> int:
     if (options.id is None) == (options.wake_stream is None):
         raise ValueError("specify either a subscription ID or --wake-stream, but not both")
+    if options.command and shutil.which(options.command[0]) is None:  # A typo must not dead-letter every message.
+        raise ValueError(f"cannot run {options.command[0]!r}: it does not exist or is not executable")
     task = asyncio.current_task()
     assert task is not None
     # Treat SIGTERM like Ctrl-C: terminate the command and release its work item. Otherwise the command would keep
@@ -157,18 +182,22 @@ async def _work(client: Client, options: argparse.Namespace) -> int:
 
 
 async def _run_worker(client: Client, options: argparse.Namespace) -> int:
-    async with client.worker(options.wake_stream or "", subscription=options.id or "", idle_s=options.idle) as worker:
-        async for work in worker:
-            if not options.command:
+    retry = RetryPolicy(
+        max_attempts=options.max_attempts, delay_s=options.retry_delay, timeout_s=options.attempt_timeout
+    )
+    worker = client.worker(options.wake_stream or "", subscription=options.id or "", retry=retry, idle_s=options.idle)
+    # A closed standard output is not the message's fault, so the worker is closed before it sees the error.
+    async with worker, contextlib.aclosing(worker):
+        if options.command:
+            await worker.run(partial(_run_command, options.command), concurrency=1)
+        else:
+            async for work in worker:
                 sys.stdout.buffer.write(format_page_text(work.page))
                 sys.stdout.buffer.flush()
-            elif code := await _run_command(options.command, work):
-                message = f"{options.command[0]} exited with code {code} while processing {work.path}"
-                return common.report_error(message, common.EXIT_FAILED)
     return common.EXIT_OK
 
 
-async def _run_command(command: Sequence[str], work: WorkItem) -> int:
+async def _run_command(command: Sequence[str], work: WorkItem) -> None:
     variables = {"PATH": work.path, "SUBSCRIPTION": work.subscription, "GENERATION": str(work.generation)}
     environ = os.environ | {f"DURABLE_STREAMS_{name}": value for name, value in variables.items()}
     process = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.PIPE, env=environ)
@@ -177,8 +206,11 @@ async def _run_command(command: Sequence[str], work: WorkItem) -> int:
     finally:
         if process.returncode is None:
             process.terminate()
+            kill = asyncio.get_running_loop().call_later(_TERMINATION_GRACE_S, process.kill)
             await process.wait()
-    return process.returncode or 0
+            kill.cancel()
+    if process.returncode:
+        raise ChildProcessError(f"{command[0]} exited with code {process.returncode}")
 
 
 def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> int:
@@ -187,10 +219,10 @@ def _print_subscription(info: SubscriptionInfo, options: argparse.Namespace) -> 
     summary = f"{info.id}: {info.status}, {_work_state(info)}; delivery: {_delivery_target(info)}"
     if info.last_error is not None:
         summary += f"; last error: {info.last_error.message}"
-    rows = [
-        ("STREAM", "ACKED OFFSET", "LINK"),
-        *((stream.path, stream.offset, _link_type(stream.explicit)) for stream in info.streams),
-    ]
+    rows = [("STREAM", "ACKED OFFSET", "LINK", "FAILURES", "DEAD LETTERS")]
+    for stream in info.streams:
+        counts = str(stream.checkpoint.failures), str(stream.checkpoint.dead_letters)
+        rows.append((stream.path, stream.offset, _link_type(stream.explicit), *counts))
     return _print("\n".join([summary, *(format_table_lines(rows) if info.streams else ["no linked streams"])]))
 
 

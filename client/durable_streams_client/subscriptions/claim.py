@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import Offset, PendingStream, SubscriptionLeaseGrant
+from durable_streams_client.types import Offset, PendingStream, StreamAck, SubscriptionLeaseGrant
 
 
 class Claim:
@@ -41,7 +41,8 @@ class Claim:
             OutcomeUnknownError: The request may or may not have taken effect.
         """
         timeout_s = self._session.timeout(timeout_s)
-        return await self._session.transport.subscriptions.ack(self._lease, offsets, timeout_s, done=done)
+        acks = [StreamAck(path, offset) for path, offset in offsets.items()]
+        return await self._session.transport.subscriptions.ack(self._lease, acks, timeout_s, done=done)
 
     async def release(self, *, timeout_s: float | None = None) -> None:
         """End the lease without acknowledging anything, so that another worker is woken.

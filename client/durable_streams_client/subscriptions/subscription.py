@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from uuid import uuid4
 
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.subscriptions import dead_letters
+from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.claim import Claim
 from durable_streams_client.subscriptions.worker import Worker
 from durable_streams_client.transport.session import Session
@@ -124,6 +126,40 @@ class Subscription:
         """
         await self._session.transport.subscriptions.unlink(self.id, paths, self._session.timeout(timeout_s))
 
+    async def skip(self, path: str, *, timeout_s: float | None = None) -> None:
+        """Mark the failing message of a stream as processed, without dead-lettering it.
+
+        Args:
+            path: The stream's path.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Raises:
+            BadRequestError: The stream has no failing message.
+            SubscriptionNotFoundError: The subscription does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect. Call ``read`` to find out.
+        """
+        await self._session.transport.subscriptions.skip(self.id, path, self._session.timeout(timeout_s))
+
+    async def replay(self, path: str) -> int:
+        """Append a stream's dead letters to it again. Each is replayed once, even if the call is repeated.
+
+        All readers and subscriptions of the stream receive the replayed messages.
+
+        Args:
+            path: The path of the stream that the messages came from.
+
+        Returns:
+            The number of messages that this call appended.
+
+        Raises:
+            StreamNotFoundError: The stream or its dead-letter stream does not exist.
+            StreamClosedError: The stream is closed.
+            ValueError: The dead-letter stream holds other data.
+            UnavailableError, OutcomeUnknownError: The replay is incomplete. Repeat the call.
+        """
+        return await dead_letters.replay(self._session, self.id, path)
+
     async def claim(self, worker: str, *, idempotency_key: str = "", timeout_s: float | None = None) -> Claim:
         """Acquire the lease on the pending work (PROTOCOL 7.2). Most callers should use ``Worker`` instead.
 
@@ -147,18 +183,15 @@ class Subscription:
         key, timeout_s = idempotency_key or uuid4().hex, self._session.timeout(timeout_s)
         return Claim(self._session, await self._session.transport.subscriptions.claim(self.id, worker, key, timeout_s))
 
-    def worker(self, name: str = "", *, max_bytes: int = 0, idle_s: float | None = None) -> Worker:
+    def worker(self, name: str = "", *, retry: RetryPolicy | None = None, idle_s: float | None = None) -> Worker:
         """Create a worker that processes this subscription's pending data.
 
         Args:
             name: The display name of the lease holder. Defaults to a unique name.
-            max_bytes: The maximum size of a work item, unless a single append is larger. 0 selects the server's limit,
-                about 1 MiB. Ignored over HTTP.
+            retry: How to retry a failing message. Defaults to ``RetryPolicy()``.
             idle_s: Stop after this many seconds without work. None waits indefinitely.
 
         Returns:
             The worker. Enter it as a context manager, then iterate over it.
         """
-        return Worker(
-            self._session, wake_stream="", subscription=self.id, name=name, max_bytes=max_bytes, idle_s=idle_s
-        )
+        return Worker(self._session, wake_stream="", subscription=self.id, name=name, retry=retry, idle_s=idle_s)

@@ -20,6 +20,7 @@ from durable_streams_client.types import (
     RenewLeaseRequest,
     ReplaceMetadataRequest,
     SigningKey,
+    StreamAck,
     SubscriptionInfo,
     SubscriptionLeaseGrant,
     SubscriptionLeaseRef,
@@ -59,12 +60,16 @@ class SubscriptionTransport(Protocol):
         """Remove explicit links."""
         ...
 
+    async def skip(self, name: str, path: str, timeout_s: float) -> None:
+        """Mark the failing message of a stream as processed."""
+        ...
+
     async def claim(self, name: str, worker: str, idempotency_key: str, timeout_s: float) -> SubscriptionLeaseGrant:
         """Acquire the lease on the pending work. HTTP ignores ``idempotency_key``."""
         ...
 
     async def ack(
-        self, lease: SubscriptionLeaseRef, offsets: Mapping[str, Offset], timeout_s: float, *, done: bool
+        self, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], timeout_s: float, *, done: bool
     ) -> bool:
         """Acknowledge offsets, and renew or end the lease. Return whether it ended with work still pending."""
         ...

@@ -196,6 +196,20 @@ groups:
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} is running with --in-memory and will lose all data when it exits."
           description: Run it with --data-dir instead.
+      - alert: DurableStreamsSubscriptionFailing
+        expr: max by (namespace, job, shard) (durable_streams_subscriptions{state="failing"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} subscriptions cannot deliver a wake or process a message."
+          description: Find them with `durable-streams sub list`, and the cause with `durable-streams sub show ID`.
+      - alert: DurableStreamsMessagesDeadLettered
+        expr: sum by (namespace, job, shard) (increase(durable_streams_subscription_dead_letters_total[1h])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Workers have moved messages to a dead-letter stream in the last hour.
+          description: Fix the cause, and then run `durable-streams sub replay ID PATH`.
       - alert: DurableStreamsPostgresSyncDown
         # The `or` branch fires if no connector is up now but one was within the last hour.
         expr: >-

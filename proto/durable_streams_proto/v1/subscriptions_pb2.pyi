@@ -11,7 +11,7 @@ A failed call ends with a gRPC status and an Error (streams.proto) in the binary
 subscription rejected the request, Error.detail holds a SubscriptionError. Without it, the failure is one that any call
 can have: the node is overloaded or unavailable, or the caller is not authenticated.
 
-Every call is safe to retry. Claim, Ack and Release must be retried with the same idempotency_key.
+Every call except SkipMessage is safe to retry. Retry Claim, Ack and Release with the same idempotency_key.
 """
 
 from collections import abc as _abc
@@ -155,7 +155,7 @@ class SubscriptionInfo(_message.Message):
     pending: _builtins.bool
     """Whether any stream has unacknowledged data."""
     failing: _builtins.bool
-    """Whether the last attempt to deliver a wake failed. The leader keeps retrying."""
+    """Whether the last attempt to deliver a wake or to process a message failed. It will be retried."""
     generation: _builtins.int
     """The generation of the latest wake."""
     holder: _builtins.str
@@ -169,7 +169,7 @@ class SubscriptionInfo(_message.Message):
     def backlog(self) -> Global___Backlog: ...
     @_builtins.property
     def last_error(self) -> Global___DeliveryFailure:
-        """Why the last attempt to deliver a wake failed. Unset once a delivery succeeds or a worker claims the wake."""
+        """Why the subscription is failing."""
 
     @_builtins.property
     def streams(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkedStream]:
@@ -263,7 +263,7 @@ Global___Backlog: _TypeAlias = Backlog  # noqa: Y015
 
 @_typing.final
 class DeliveryFailure(_message.Message):
-    """A failed attempt to deliver a wake."""
+    """A failed attempt to deliver a wake or to process a message."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -288,6 +288,48 @@ class DeliveryFailure(_message.Message):
 Global___DeliveryFailure: _TypeAlias = DeliveryFailure  # noqa: Y015
 
 @_typing.final
+class Checkpoint(_message.Message):
+    """A worker's progress within the append that follows an acknowledged offset."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    PROCESSED_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    checksum: _builtins.int
+    """A nonzero value, chosen by the worker, that identifies the append's content. 0 before the first attempt."""
+    processed: _builtins.int
+    """The number of the append's messages that are processed."""
+    failures: _builtins.int
+    """The number of failed attempts to process the next message."""
+    error: _builtins.str
+    """The cause of the last failure of that message: up to 600 characters."""
+    running: _builtins.bool
+    """Whether an attempt has started and not ended. A leader election resets it."""
+    dead_letters: _builtins.int
+    """The number of the stream's messages that were ever dead-lettered."""
+    def __init__(
+        self,
+        *,
+        checksum: _builtins.int = ...,
+        processed: _builtins.int = ...,
+        failures: _builtins.int = ...,
+        error: _builtins.str = ...,
+        running: _builtins.bool = ...,
+        dead_letters: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "dead_letters", b"dead_letters", "error", b"error", "failures", b"failures", "processed", b"processed", "running", b"running"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Checkpoint: _TypeAlias = Checkpoint  # noqa: Y015
+
+@_typing.final
 class LinkedStream(_message.Message):
     """A stream that belongs to a subscription."""
 
@@ -297,6 +339,7 @@ class LinkedStream(_message.Message):
     EXPLICIT_FIELD_NUMBER: _builtins.int
     ACKED_OFFSET_FIELD_NUMBER: _builtins.int
     BACKLOG_BYTES_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     explicit: _builtins.bool
     """Whether it was linked by path and not only matched by the pattern."""
@@ -304,6 +347,8 @@ class LinkedStream(_message.Message):
     """Everything before this offset is acknowledged. "-1" if nothing is."""
     backlog_bytes: _builtins.int
     """The size of the unacknowledged data."""
+    @_builtins.property
+    def checkpoint(self) -> Global___Checkpoint: ...
     def __init__(
         self,
         *,
@@ -311,10 +356,11 @@ class LinkedStream(_message.Message):
         explicit: _builtins.bool = ...,
         acked_offset: _builtins.str = ...,
         backlog_bytes: _builtins.int | None = ...,
+        checkpoint: Global___Checkpoint | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backlog_bytes", b"_backlog_bytes", "backlog_bytes", b"backlog_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backlog_bytes", b"_backlog_bytes", "backlog_bytes", b"backlog_bytes", "checkpoint", b"checkpoint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_bytes", b"_backlog_bytes", "acked_offset", b"acked_offset", "backlog_bytes", b"backlog_bytes", "explicit", b"explicit", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backlog_bytes", b"_backlog_bytes", "acked_offset", b"acked_offset", "backlog_bytes", b"backlog_bytes", "checkpoint", b"checkpoint", "explicit", b"explicit", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backlog_bytes: _TypeAlias = _typing.Literal["backlog_bytes"]  # noqa: Y015
     _WhichOneofArgType__backlog_bytes: _TypeAlias = _typing.Literal["_backlog_bytes", b"_backlog_bytes"]  # noqa: Y015
@@ -332,11 +378,14 @@ class PendingStream(_message.Message):
     EXPLICIT_FIELD_NUMBER: _builtins.int
     ACKED_OFFSET_FIELD_NUMBER: _builtins.int
     TAIL_OFFSET_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     explicit: _builtins.bool
     acked_offset: _builtins.str
     tail_offset: _builtins.str
     """The tail at the time of the claim."""
+    @_builtins.property
+    def checkpoint(self) -> Global___Checkpoint: ...
     def __init__(
         self,
         *,
@@ -344,10 +393,11 @@ class PendingStream(_message.Message):
         explicit: _builtins.bool = ...,
         acked_offset: _builtins.str = ...,
         tail_offset: _builtins.str = ...,
+        checkpoint: Global___Checkpoint | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_offset", b"acked_offset", "explicit", b"explicit", "path", b"path", "tail_offset", b"tail_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_offset", b"acked_offset", "checkpoint", b"checkpoint", "explicit", b"explicit", "path", b"path", "tail_offset", b"tail_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -621,6 +671,43 @@ class UnlinkStreamsResponse(_message.Message):
 Global___UnlinkStreamsResponse: _TypeAlias = UnlinkStreamsResponse  # noqa: Y015
 
 @_typing.final
+class SkipMessageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTION_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    subscription_id: _builtins.str
+    path: _builtins.str
+    def __init__(
+        self,
+        *,
+        subscription_id: _builtins.str = ...,
+        path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "subscription_id", b"subscription_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SkipMessageRequest: _TypeAlias = SkipMessageRequest  # noqa: Y015
+
+@_typing.final
+class SkipMessageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SkipMessageResponse: _TypeAlias = SkipMessageResponse  # noqa: Y015
+
+@_typing.final
 class ClaimRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -693,17 +780,25 @@ class StreamAck(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
+    CHECKPOINT_FIELD_NUMBER: _builtins.int
+    RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     offset: _builtins.str
+    retry_after_ms: _builtins.int
+    """How long to withhold the stream from all workers: up to 3,600,000. Requires `checkpoint.error`."""
+    @_builtins.property
+    def checkpoint(self) -> Global___Checkpoint: ...
     def __init__(
         self,
         *,
         path: _builtins.str = ...,
         offset: _builtins.str = ...,
+        checkpoint: Global___Checkpoint | None = ...,
+        retry_after_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint", b"checkpoint", "offset", b"offset", "path", b"path", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

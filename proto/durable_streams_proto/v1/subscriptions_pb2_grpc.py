@@ -64,6 +64,11 @@ class SubscriptionsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.UnlinkStreamsRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.UnlinkStreamsResponse.FromString,
                 _registered_method=True)
+        self.SkipMessage = channel.unary_unary(
+                '/durable_streams.v1.Subscriptions/SkipMessage',
+                request_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.SkipMessageRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.SkipMessageResponse.FromString,
+                _registered_method=True)
         self.Claim = channel.unary_unary(
                 '/durable_streams.v1.Subscriptions/Claim',
                 request_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.ClaimRequest.SerializeToString,
@@ -134,6 +139,13 @@ class SubscriptionsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SkipMessage(self, request, context):
+        """Marks the failing message of a stream as processed. Fails with INVALID_REQUEST if the stream has none.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Claim(self, request, context):
         """Acquires the lease on the pending work of a pull-wake subscription (PROTOCOL 7.2).
         """
@@ -194,6 +206,11 @@ def add_SubscriptionsServicer_to_server(servicer, server):
                     servicer.UnlinkStreams,
                     request_deserializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.UnlinkStreamsRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.UnlinkStreamsResponse.SerializeToString,
+            ),
+            'SkipMessage': grpc.unary_unary_rpc_method_handler(
+                    servicer.SkipMessage,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.SkipMessageRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_subscriptions__pb2.SkipMessageResponse.SerializeToString,
             ),
             'Claim': grpc.unary_unary_rpc_method_handler(
                     servicer.Claim,
@@ -378,6 +395,33 @@ class Subscriptions(object):
             '/durable_streams.v1.Subscriptions/UnlinkStreams',
             durable__streams__proto_dot_v1_dot_subscriptions__pb2.UnlinkStreamsRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_subscriptions__pb2.UnlinkStreamsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SkipMessage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Subscriptions/SkipMessage',
+            durable__streams__proto_dot_v1_dot_subscriptions__pb2.SkipMessageRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_subscriptions__pb2.SkipMessageResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -11,7 +11,7 @@ A failed call ends with a gRPC status and an Error (streams.proto) in the binary
 subscription rejected the request, Error.detail holds a SubscriptionError. Without it, the failure is one that any call
 can have: the node is overloaded or unavailable, or the caller is not authenticated.
 
-Every call is safe to retry. Claim, Ack and Release must be retried with the same idempotency_key.
+Every call except SkipMessage is safe to retry. Retry Claim, Ack and Release with the same idempotency_key.
 """
 
 from collections import abc as _abc
@@ -59,6 +59,8 @@ class SubscriptionsStub:
     """Links streams explicitly, starting at their tails (PROTOCOL 6.4)."""
     UnlinkStreams: _grpc.UnaryUnaryMultiCallable[_subscriptions_pb2.UnlinkStreamsRequest, _subscriptions_pb2.UnlinkStreamsResponse]
     """Removes explicit links. A stream that matches the pattern stays linked."""
+    SkipMessage: _grpc.UnaryUnaryMultiCallable[_subscriptions_pb2.SkipMessageRequest, _subscriptions_pb2.SkipMessageResponse]
+    """Marks the failing message of a stream as processed. Fails with INVALID_REQUEST if the stream has none."""
     Claim: _grpc.UnaryUnaryMultiCallable[_subscriptions_pb2.ClaimRequest, _subscriptions_pb2.ClaimResponse]
     """Acquires the lease on the pending work of a pull-wake subscription (PROTOCOL 7.2)."""
     Ack: _grpc.UnaryUnaryMultiCallable[_subscriptions_pb2.AckRequest, _subscriptions_pb2.AckResponse]
@@ -88,6 +90,8 @@ class SubscriptionsAsyncStub(SubscriptionsStub):
     """Links streams explicitly, starting at their tails (PROTOCOL 6.4)."""
     UnlinkStreams: _aio.UnaryUnaryMultiCallable[_subscriptions_pb2.UnlinkStreamsRequest, _subscriptions_pb2.UnlinkStreamsResponse]  # type: ignore[assignment]
     """Removes explicit links. A stream that matches the pattern stays linked."""
+    SkipMessage: _aio.UnaryUnaryMultiCallable[_subscriptions_pb2.SkipMessageRequest, _subscriptions_pb2.SkipMessageResponse]  # type: ignore[assignment]
+    """Marks the failing message of a stream as processed. Fails with INVALID_REQUEST if the stream has none."""
     Claim: _aio.UnaryUnaryMultiCallable[_subscriptions_pb2.ClaimRequest, _subscriptions_pb2.ClaimResponse]  # type: ignore[assignment]
     """Acquires the lease on the pending work of a pull-wake subscription (PROTOCOL 7.2)."""
     Ack: _aio.UnaryUnaryMultiCallable[_subscriptions_pb2.AckRequest, _subscriptions_pb2.AckResponse]  # type: ignore[assignment]
@@ -150,6 +154,14 @@ class SubscriptionsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_subscriptions_pb2.UnlinkStreamsResponse, _abc.Awaitable[_subscriptions_pb2.UnlinkStreamsResponse]]:
         """Removes explicit links. A stream that matches the pattern stays linked."""
+
+    @_abc_1.abstractmethod
+    def SkipMessage(
+        self,
+        request: _subscriptions_pb2.SkipMessageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_subscriptions_pb2.SkipMessageResponse, _abc.Awaitable[_subscriptions_pb2.SkipMessageResponse]]:
+        """Marks the failing message of a stream as processed. Fails with INVALID_REQUEST if the stream has none."""
 
     @_abc_1.abstractmethod
     def Claim(

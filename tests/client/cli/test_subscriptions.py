@@ -45,12 +45,14 @@ def test_worker_runs_command_for_each_item(run: Run, tmp_path: Path) -> None:
     assert run("sub", "work", name, "--idle", "100ms", "--", "sh", "-c", script) == (0, "", "")
     received = output_file.read_text()
     assert f"{name}/a\none\n" in received
-    assert f'{name}/b\n{{"n": 1}}\n{{"n": 2}}\n' in received
+    assert f'{name}/b\n{{"n": 1}}\n{name}/b\n{{"n": 2}}\n' in received
     run("append", f"{name}/b", "--json", "3")
-    code, _, err = run("sub", "work", name, "--idle", "100ms", "--", "false")
-    assert (code, err) == (1, f"durable-streams: error: false exited with code 1 while processing {name}/b\n")
+    assert "cannot run './typo'" in run("sub", "work", name, "--", "./typo")[2]
+    assert run("sub", "work", name, "--idle", "100ms", "--max-attempts", "1", "--", "false")[0] == 0
+    assert "has no failing message" in run("sub", "skip", name, f"{name}/b")[2]
+    assert run("sub", "replay", name, f"{name}/b") == (0, "replayed messages: 1\n", "")
     retried = run("sub", "work", "--wake-stream", f"wakes/{name}", "--idle", "1s")
-    assert retried == (0, "3\n", ""), "the failed item was released"
+    assert retried == (0, "3\n", ""), "the failed item was replayed"
     details = run("sub", "show", name)[1]
     assert f"{name}/a" in details
     assert ", idle; " in details

@@ -3,20 +3,22 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import chain
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
-from durable_streams_client import Claim, Client, Worker, WorkItem, sync
+from durable_streams_client import Claim, Client, RetryPolicy, Worker, WorkItem, sync
 from durable_streams_client import errors as e
 from durable_streams_client.subscriptions.webhooks import WebhookReceiver, WebhookVerificationError
 from tests.support.fake_webhook import response, running_webhook_server
 from tests.support.server_process import LOOPBACK, Server, running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
+
+FAST = RetryPolicy(max_attempts=2, delay_s=0.01)
 
 
 @pytest.fixture(scope="module")
@@ -95,7 +97,7 @@ async def test_worker_processes_existing_and_new_data(target: str) -> None:
     async with client_and_name(target) as (client, name):
         await client.subscription(name).create(f"{name}/*")
         await write(client, f"{name}/a", 1, 2)
-        working = asyncio.create_task(collect_work(client, name, 3))
+        working = asyncio.create_task(collect_work(client, name, 4))
         await write(client, f"{name}/b", 3)
         await client.subscription(name).read()
         await write(client, f"{name}/a", 4)
@@ -113,7 +115,7 @@ async def test_exception_releases_unprocessed_work(target: str) -> None:
         done = list[str]()
 
         async def fail() -> None:
-            async with subscription.worker(max_bytes=1) as worker:
+            async with subscription.worker(retry=FAST) as worker:
                 async for work in worker:
                     if done:
                         raise ZeroDivisionError
@@ -159,24 +161,89 @@ async def test_run_processes_streams_concurrently(target: str) -> None:
                 await barrier.wait()
             done.setdefault(work.path, []).extend(work.json())
 
-        async with client.subscription(name).worker(max_bytes=1, idle_s=0.1) as worker:
+        async with client.subscription(name).worker(retry=FAST, idle_s=0.1) as worker:
             await worker.run(handler)
         assert done == {f"{name}/{number}": [number, number + 10] for number in range(4)}
         assert not (await client.subscription(name).read()).pending
-        await write(client, f"{name}/0", 5)
 
-        async def fail(work: WorkItem) -> None:
-            raise ZeroDivisionError
 
-        async def work() -> None:
-            async with client.subscription(name).worker() as worker:
-                await worker.run(fail)
+async def test_dead_letters_and_replays_only_the_poison_message(target: str) -> None:
+    async with client_and_name(target) as (client, name):
+        subscription, seen = client.subscription(name), list[bytes]()
+        await subscription.create(f"{name}/**")
+        await write(client, f"{name}/a", b"[1, [2.50], 3]", 4)
+        await client.stream(f"{name}/b").create(body=b"\xff")
 
-        with pytest.raises(ZeroDivisionError):
-            await work()
-        assert [item.json() for item in await collect_work(client, name, 1)] == [[5]], (
-            "the failed item must be released"
-        )
+        async def handler(work: WorkItem) -> None:
+            seen.append(work.data)
+            if work.data in (b"[[2.50]]", b"\xff"):
+                raise ValueError("secret \ud800")
+
+        async with subscription.worker(retry=FAST, idle_s=0.1) as worker:
+            await worker.run(handler)
+        assert [data for data in seen if data != b"\xff"] == [b"[1]", b"[[2.50]]", b"[[2.50]]", b"[3]", b"[4]"]
+        (letter,) = (await client.stream(f"{name}/a.dead-letters/{name}").read()).json()
+        assert (letter["attempts"], letter["error"]) == (2, "ValueError")
+        info = await subscription.read()
+        assert (info.status, [stream.checkpoint.dead_letters for stream in info.streams]) == ("active", [1, 1])
+
+        assert [await subscription.replay(f"{name}/{leaf}") for leaf in "aba"] == [1, 1, 0]
+        await client.stream(f"{name}/a.dead-letters/{name}").replace_metadata({})  # As if the replay had crashed.
+        assert await subscription.replay(f"{name}/a") == 0
+        assert sorted(work.data for work in await collect_work(client, name, 2)) == [b"[[2.50]]", b"\xff"]
+
+
+@pytest.mark.parametrize("appends", [(b"[1, 2]",), (1, 2)])
+async def test_reports_and_skips_failing_message(target: str, appends: tuple[Any, ...]) -> None:
+    async with client_and_name(target) as (client, name):
+        subscription, path = client.subscription(name), f"{name}/a"
+        await subscription.create(f"{name}/*")
+        await write(client, path, *appends)
+        async with subscription.worker(retry=RetryPolicy(delay_s=600)) as worker:
+            await anext(worker)
+            worker.fail(ValueError("bad job"))
+        info = await subscription.read()
+        assert (info.status, info.pending, info.streams[0].checkpoint.failures) == ("failed", True, 1)
+        assert info.last_error is not None
+        assert info.last_error.message == f"{path}: ValueError: bad job"
+        with pytest.raises(e.NoWorkError):
+            await subscription.claim("Ada")
+        await subscription.skip(path)
+        with pytest.raises(e.BadRequestError, match="no failing message"):
+            await subscription.skip(path)
+        assert [work.json() for work in await collect_work(client, name, 1)] == [[2]]
+
+
+async def test_dead_letter_is_not_duplicated_after_lost_response(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with client_and_name(target) as (client, name):
+        await client.subscription(name).create(f"{name}/*")
+        await write(client, f"{name}/a", 1, 2)
+        append = client.session.transport.begin_append
+
+        async def lose_response(*arguments: Any) -> None:
+            monkeypatch.undo()
+            await append(*arguments)
+            raise e.OutcomeUnknownError("connection reset")
+
+        monkeypatch.setattr(client.session.transport, "begin_append", lose_response)
+        async with client.subscription(name).worker(retry=FAST) as worker:
+            while (await anext(worker)).json() == [1]:
+                worker.fail(ValueError())
+        assert len((await client.stream(f"{name}/a.dead-letters/{name}").read()).json()) == 1
+
+
+def test_blocking_workers_share_the_attempt_count(target: str) -> None:
+    name, seen = uuid4().hex, list[tuple[int, int]]()
+    with sync.Client(target) as client:
+        client.subscription(name).create(f"{name}/*")
+        client.stream(f"{name}/a").create(content_type="application/json", body=b"[1, 2, 3]")
+        for _ in range(3):
+            with suppress(ZeroDivisionError), client.subscription(name).worker(retry=FAST) as worker:
+                for work in worker:
+                    seen.append((work.json()[0], work.attempt))
+                    if work.json() != [1]:
+                        raise ZeroDivisionError
+    assert seen == [(1, 1), (2, 1), (2, 2), (3, 1)]
 
 
 async def test_failed_item_is_redelivered_to_same_worker(target: str) -> None:
@@ -192,8 +259,8 @@ async def test_failed_item_is_redelivered_to_same_worker(target: str) -> None:
                     raise ZeroDivisionError
                 done.extend(work.json())
 
-        async with client.subscription(name).worker(max_bytes=1, idle_s=0.1) as worker:
-            while len(failed) < 3:  # Over HTTP, all messages arrive as one item.
+        async with client.subscription(name).worker(retry=FAST, idle_s=0.1) as worker:
+            while len(failed) < 3:
                 with pytest.raises(ZeroDivisionError):
                     await try_all(worker)
             await try_all(worker)
@@ -206,7 +273,7 @@ async def test_worker_progresses_despite_lease_expiry(target: str) -> None:
         await client.subscription(name).create(f"{name}/*", lease_s=1)
         await write(client, f"{name}/a", 1, 2, 3)
         done = list[int]()
-        async with client.subscription(name).worker(max_bytes=1, idle_s=0.5) as worker:
+        async with client.subscription(name).worker(retry=FAST, idle_s=0.5) as worker:
             async for work in worker:
                 time.sleep(1.5)  # noqa: ASYNC251 - Block the loop on purpose, so that heartbeats stop.
                 done += work.json()
@@ -286,14 +353,6 @@ async def test_lost_lease_cancels_handlers(target: str) -> None:
         assert ended == [1]
         assert (await rivals[0]).generation > called[0]
         assert len(called) == 2, "the work must return when Bob's lease expires"
-
-        async def fail(work: WorkItem) -> None:
-            raise e.UnavailableError("raised by the handler")
-
-        await write(client, f"{name}/a", 2)
-        async with client.subscription(name).worker() as worker:
-            with pytest.raises(e.UnavailableError, match="raised by the handler"):
-                await worker.run(fail)
 
 
 async def test_partitioned_worker_cancels_handlers_at_lease_expiry(

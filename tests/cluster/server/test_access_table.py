@@ -158,6 +158,14 @@ async def claimed(t: Tenant) -> str:
     return OK
 
 
+async def failing(t: Tenant) -> str:
+    await claimed(t)
+    (stream,) = t.lease["streams"]
+    ack = {"path": t.stream, "offset": stream["acked_offset"], "checkpoint": {"checksum": 1, "error": "failed"}}
+    headers = {"authorization": f"Bearer {t.lease['token']}"}
+    return await t.http(f"POST {SUBSCRIPTION}/ack", headers, json={**t.lease, "acks": [ack]})
+
+
 def fork_headers(t: Tenant) -> dict[str, str]:
     return {"stream-forked-from": f"/v1/stream/{t.stream}"}
 
@@ -230,6 +238,9 @@ HTTP: Mapping[str, Row] = {
         pending,
     ),
     "subscription.unlink": Row(http(f"DELETE {SUBSCRIPTION}/streams/{{t}}/other"), SUBSCRIBE, setup=pending),
+    "subscription.skip": Row(
+        lambda t: t.http(f"POST {SUBSCRIPTION}/skip", json={"stream": t.stream}), SUBSCRIBE, setup=failing
+    ),
     "subscription.claim": Row(http(f"POST {SUBSCRIPTION}/claim", json={"worker": "w"}), SUBSCRIBE, setup=pending),
     "subscription.ack": Row(worker("ack"), SUBSCRIBE, setup=claimed),
     "subscription.release": Row(worker("release"), SUBSCRIBE, setup=claimed),
@@ -345,6 +356,9 @@ RPCS: Mapping[str, Row] = {
     "Subscriptions.LinkStreams": Row(
         on_subscription("LinkStreams", other_paths), SUBSCRIBE, [BYTE_RATE, BYTE_QUOTA], pending
     ),
+    "Subscriptions.SkipMessage": Row(
+        on_subscription("SkipMessage", lambda t: {"path": t.stream}), SUBSCRIBE, setup=failing
+    ),
     "Subscriptions.UnlinkStreams": Row(on_subscription("UnlinkStreams", other_paths), SUBSCRIBE, setup=pending),
     "Subscriptions.Claim": Row(on_subscription("Claim", lambda _: {"worker": "w"}), SUBSCRIBE, setup=pending),
     "Subscriptions.Ack": Row(on_lease("Ack"), SUBSCRIBE, setup=claimed),
@@ -449,7 +463,7 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
 # --- The calls on a gateway's links.
 
 ADMIN_METHODS = {"admin.status", "admin.transfer_leadership", "admin.hold", "admin.release_hold"}
-SUBSCRIPTION_OPERATIONS = "create get list last-stream-id delete link unlink claim ack verify-token signing-keys"
+SUBSCRIPTION_OPERATIONS = "create get list last-stream-id delete link unlink skip claim ack verify-token signing-keys"
 GATEWAY_METHODS = {
     *ADMIN_METHODS,
     "broadcast.publish",

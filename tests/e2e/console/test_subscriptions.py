@@ -82,6 +82,28 @@ def test_shows_last_error(console: Console, deployment: Deployment, prefix: str)
     console.screenshot("subscription")
 
 
+def test_shows_failing_message_and_dead_letters(console: Console, deployment: Deployment, prefix: str) -> None:
+    name, path = f"{prefix}workers", f"{prefix}jobs/a"
+    route = subscribe(deployment, name, prefix)
+    add_work(deployment, path, 100)
+    add_work(deployment, f"{path}.dead-letters/{name}", 1)
+    grant = deployment.http.post(f"{route}/claim", json={"worker": "worker-7"}).json()
+    checkpoint = {"checksum": 1, "failures": 3, "error": "KeyError: 'total'", "dead_letters": 2}
+    body = {**grant, "acks": [{"stream": path, "offset": "-1", "checkpoint": checkpoint}]}
+    headers = {"authorization": f"Bearer {grant['token']}"}
+    deployment.http.post(f"{route}/ack", json=body, headers=headers).raise_for_status()
+
+    page = console.open(deployment, "#/subscriptions")
+    expect(row(page, name)).to_contain_text("Failing")
+    page.get_by_role("link", name=name).click()
+    expect(page.get_by_role("alert")).to_contain_text("KeyError: 'total'")
+    expect(row(page, path)).to_contain_text("Failed attempts: 3")
+    console.check_accessibility()
+    console.screenshot("subscription-failures")
+    page.get_by_role("link", name="2", exact=True).click()
+    expect(page.get_by_text("a.dead-letters").first).to_be_visible()
+
+
 def test_filter_is_part_of_the_address(console: Console, open_deployment: Deployment, prefix: str) -> None:
     for name in ("billing", "search"):
         subscribe(open_deployment, prefix + name, prefix)

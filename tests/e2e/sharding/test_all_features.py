@@ -15,7 +15,7 @@ import httpx
 import pytest
 from pycrdt import Awareness, Doc, Text
 
-from durable_streams_client import Client, Stream, Tls, WriterLease, tokens
+from durable_streams_client import Client, RetryPolicy, Stream, Tls, WorkItem, WriterLease, tokens
 from durable_streams_client.cli import main as cli
 from durable_streams_client.state import Collection, StateSchema, StreamDB
 from durable_streams_client.yjs import YjsDocument, YjsProvider
@@ -156,6 +156,41 @@ async def test_worker_receives_pattern_matches_from_all_shards(deployment: Deplo
                 if len(received) == len(paths):
                     break
         assert received == {path: [path] for path in paths}
+
+
+async def test_poison_messages_wait_for_a_token_that_may_dead_letter(
+    deployment: Deployment, route: tuple[str, str]
+) -> None:
+    name, target = route
+    paths, done = deployment.paths(f"poison/{name}/job"), list[int]()
+
+    async def handle(work: WorkItem) -> None:
+        done.append(6 // work.json()[0])
+
+    async def work(scope: str) -> None:
+        retry = RetryPolicy(max_attempts=2, delay_s=0.1)
+        async with (
+            deployment.client(target, scope, "all:wakes/") as client,
+            client.subscription(f"poison-{name}").worker(retry=retry, idle_s=2) as worker,
+        ):
+            await worker.run(handle)
+
+    async with connect(deployment, target) as client:
+        subscription = client.subscription(f"poison-{name}")
+        await subscription.create(f"poison/{name}/**", lease_s=2)
+        for path in paths:
+            await client.stream(path).create(content_type=JSON, body=b"[1, 0, 2]")
+        read_only = asyncio.create_task(work("read+subscribe:poison/"))
+        errors = [""]
+        while not all("cannot write the dead-letter stream" in error and "create:" in error for error in errors):
+            errors = [stream.checkpoint.error for stream in (await subscription.read()).streams]
+        read_only.cancel()
+        await asyncio.wait({read_only})
+        await subscription.skip(paths[0])
+        while (await subscription.read()).pending:
+            await work("all:poison/")
+        assert done == [6, 6, 6, 3, 3, 3]
+        assert [await subscription.replay(path) for path in paths[1:]] == [1, 1]
 
 
 async def test_webhook_is_called_for_streams_on_all_shards(deployment: Deployment) -> None:

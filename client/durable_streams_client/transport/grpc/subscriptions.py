@@ -1,6 +1,7 @@
 """Subscription operations over the ``Subscriptions`` gRPC service."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import asdict
 from typing import Any
 from uuid import uuid4
 
@@ -8,7 +9,7 @@ import grpc
 
 from durable_streams_client import types
 from durable_streams_client._internal.retry import RequestKind
-from durable_streams_client.types import Offset, SubscriptionInfo, SubscriptionLeaseRef
+from durable_streams_client.types import SubscriptionInfo, SubscriptionLeaseRef
 from durable_streams_proto.v1 import subscriptions_pb2 as pb
 from durable_streams_proto.v1.subscriptions_pb2_grpc import SubscriptionsStub
 
@@ -77,6 +78,10 @@ class GrpcSubscriptions:
         request = pb.UnlinkStreamsRequest(subscription_id=name, paths=paths)
         await self._call("UnlinkStreams", request, timeout_s)
 
+    async def skip(self, name: str, path: str, timeout_s: float) -> None:
+        """Call ``SkipMessage``."""
+        await self._call("SkipMessage", pb.SkipMessageRequest(subscription_id=name, path=path), timeout_s)
+
     async def claim(
         self, name: str, worker: str, idempotency_key: str, timeout_s: float
     ) -> types.SubscriptionLeaseGrant:
@@ -85,20 +90,17 @@ class GrpcSubscriptions:
         response: pb.ClaimResponse = await self._call("Claim", request, timeout_s)
         return types.SubscriptionLeaseGrant(
             SubscriptionLeaseRef(name, response.wake_id, response.generation, response.token),
-            tuple(
-                types.PendingStream(stream.path, stream.explicit, stream.acked_offset, stream.tail_offset)
-                for stream in response.streams
-            ),
+            tuple(map(_decode_pending_stream, response.streams)),
             response.lease_ttl_ms / 1000,
         )
 
     async def ack(
-        self, lease: SubscriptionLeaseRef, offsets: Mapping[str, Offset], timeout_s: float, *, done: bool
+        self, lease: SubscriptionLeaseRef, acks: Sequence[types.StreamAck], timeout_s: float, *, done: bool
     ) -> bool:
         """Call ``Ack``."""
         request = pb.AckRequest(
             lease=_encode_lease(lease),
-            acks=[pb.StreamAck(path=path, offset=offset) for path, offset in offsets.items()],
+            acks=[pb.StreamAck(**asdict(ack)) for ack in acks],
             done=done,
             idempotency_key=uuid4().hex,
         )
@@ -136,9 +138,24 @@ def _encode_lease(lease: SubscriptionLeaseRef) -> pb.SubscriptionLeaseRef:
     )
 
 
+def decode_checkpoint(message: pb.Checkpoint) -> types.Checkpoint:
+    """Decode a checkpoint."""
+    return types.Checkpoint(**{field.name: value for field, value in message.ListFields()})
+
+
+def _decode_pending_stream(stream: pb.PendingStream) -> types.PendingStream:
+    checkpoint = decode_checkpoint(stream.checkpoint)
+    return types.PendingStream(
+        stream.path, stream.explicit, stream.acked_offset, stream.tail_offset, checkpoint=checkpoint
+    )
+
+
 def _decode_linked_stream(stream: pb.LinkedStream) -> types.LinkedStream:
     backlog_bytes = stream.backlog_bytes if stream.HasField("backlog_bytes") else None
-    return types.LinkedStream(stream.path, stream.explicit, stream.acked_offset, backlog_bytes=backlog_bytes)
+    checkpoint = decode_checkpoint(stream.checkpoint)
+    return types.LinkedStream(
+        stream.path, stream.explicit, stream.acked_offset, backlog_bytes=backlog_bytes, checkpoint=checkpoint
+    )
 
 
 def _decode_info(info: pb.SubscriptionInfo) -> SubscriptionInfo:

@@ -2,14 +2,15 @@
 
 import base64
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import asdict
 from typing import Any
 from urllib.parse import quote
 
 from durable_streams_client import errors, types
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.http import codec
-from durable_streams_client.types import Offset, SubscriptionInfo, SubscriptionLeaseRef
+from durable_streams_client.types import SubscriptionInfo, SubscriptionLeaseRef
 
 _COLLECTION = f"{codec.RESERVED_PREFIX}subscriptions"
 _STATUS_ERRORS = {400: errors.BadRequestError, 401: errors.AuthenticationError, 403: errors.PermissionDeniedError}
@@ -65,6 +66,10 @@ class HttpSubscriptions:
         for path in paths:
             await self._request("DELETE", f"{_path(name)}/streams/{quote(path)}", deadline_s - loop_time())
 
+    async def skip(self, name: str, path: str, timeout_s: float) -> None:
+        """Send ``POST /subscriptions/NAME/skip``, which is this server's extension to the protocol."""
+        await self._request("POST", f"{_path(name)}/skip", timeout_s, {"stream": path})
+
     async def claim(
         self, name: str, worker: str, idempotency_key: str, timeout_s: float
     ) -> types.SubscriptionLeaseGrant:
@@ -75,11 +80,11 @@ class HttpSubscriptions:
         return decode_grant(name, document, document["token"], document["lease_ttl_ms"] / 1000)
 
     async def ack(
-        self, lease: SubscriptionLeaseRef, offsets: Mapping[str, Offset], timeout_s: float, *, done: bool
+        self, lease: SubscriptionLeaseRef, acks: Sequence[types.StreamAck], timeout_s: float, *, done: bool
     ) -> bool:
         """Send ``POST /subscriptions/NAME/ack``."""
-        acks = [{"stream": path, "offset": offset} for path, offset in offsets.items()]
-        body = {"wake_id": lease.wake_id, "generation": lease.generation, "acks": acks, "done": done}
+        encoded = [_encode_ack(ack) for ack in acks]
+        body = {"wake_id": lease.wake_id, "generation": lease.generation, "acks": encoded, "done": done}
         path = f"{_path(lease.subscription)}/ack"
         response = await self._request("POST", path, timeout_s, body, token=lease.token)
         return bool(json.loads(response.body)["next_wake"])
@@ -110,7 +115,11 @@ def decode_grant(name: str, document: Any, token: str, lease_s: float) -> types.
     """Decode a claim response or the body of a webhook request."""
     streams = tuple(
         types.PendingStream(
-            stream["path"], stream.get("link_type") == "explicit", stream["acked_offset"], stream["tail_offset"]
+            stream["path"],
+            stream.get("link_type") == "explicit",
+            stream["acked_offset"],
+            stream["tail_offset"],
+            checkpoint=_decode_checkpoint(stream),
         )
         for stream in document["streams"]
         if stream["has_pending"]
@@ -145,6 +154,16 @@ def _path(name: str) -> str:
     return f"{_COLLECTION}/{quote(name, safe='')}"
 
 
+def _encode_ack(ack: types.StreamAck) -> dict[str, Any]:
+    document = asdict(ack)
+    return {"stream": document.pop("path"), **document}
+
+
+def _decode_checkpoint(stream: Any) -> types.Checkpoint:
+    document = stream.get("checkpoint", {})
+    return types.Checkpoint(**{name: document[name] for name in asdict(types.NO_CHECKPOINT) if name in document})
+
+
 def _decode_info(document: Any) -> SubscriptionInfo:
     webhook = document.get("webhook") or {}
     signing = webhook.get("signing", {})
@@ -160,6 +179,7 @@ def _decode_info(document: Any) -> SubscriptionInfo:
                 stream["link_type"] == "explicit",
                 stream["acked_offset"],
                 backlog_bytes=stream.get("backlog_bytes"),
+                checkpoint=_decode_checkpoint(stream),
             )
             for stream in document.get("streams", ())
         ),

@@ -210,7 +210,9 @@ class WakeDispatcher:
         state = self._active.get(subscription)
         if state is not None:
             state.changed.set()
-        elif self._should_dispatch(subscription) and (subscription.pending or subscription.lease.wake is not None):
+        elif self._should_dispatch(subscription) and (
+            subscription.pending or subscription.delayed or subscription.lease.wake
+        ):
             state = self._active[subscription] = _DispatchState()
             state.task = asyncio.ensure_future(self._dispatch_loop(subscription, state))
 
@@ -234,17 +236,18 @@ class WakeDispatcher:
             "all": len(subscriptions),
             "pending": sum(bool(subscription.pending) for subscription in subscriptions),
             "leased": sum(wake is not None and wake.holder is not None for wake in wakes),
-            "failing": sum(subscription.lease.last_error is not None for subscription in subscriptions),
+            "failing": sum(subscription.last_error is not None for subscription in subscriptions),
         }
-        states_help = "Subscriptions: all, with pending work, leased by a worker, and whose last delivery failed."
+        states_help = "Subscriptions: all, with pending work, leased by a worker, and with a failing wake or message."
         yield gauge("subscriptions", states_help, counts, "state")
-        backlog = sum(len(subscription.pending) for subscription in subscriptions)
+        backlog = sum(len(subscription.pending) + len(subscription.delayed) for subscription in subscriptions)
         yield gauge(
             "subscription_backlog_streams", "Streams with unacknowledged data, over all subscriptions.", backlog
         )
         yield counter(
             "subscription_wake_events", "Events for pull-wake workers, by outcome.", self._wake_events, "outcome"
         )
+        yield counter("subscription_dead_letters", "Messages that workers gave up on.", self._service.dead_letter_count)
         yield self._webhook_seconds.family("webhook_seconds", "Time until a webhook responded or failed.")
         yield counter("webhook_deliveries", "Webhook deliveries, by outcome.", self._webhook_outcomes, "outcome")
 
@@ -283,9 +286,13 @@ class WakeDispatcher:
         if not self._should_dispatch(subscription) or subscription.lease is not lease:
             return True  # The checks yielded, and their results are out of date.
         spec, wake, now_ms = subscription.checked_definition.spec, lease.wake, self._service.now_ms()
-        if wake is None and not self._index.has_pending(subscription):
-            return False
-        if is_revoked:
+        if subscription.delayed and min(subscription.delayed.values()) <= now_ms:
+            await self._service.end_backoffs(subscription.id)
+        elif wake is None and not self._index.has_pending(subscription):
+            if not subscription.delayed:
+                return False
+            await self._wait_for_change(state, min(subscription.delayed.values()) - now_ms)
+        elif is_revoked:
             await self._revoke_wake(subscription, state)
         elif wake is None:
             new_lease = leases.start_wake(lease, self._new_wake_id(), now_ms)

@@ -69,6 +69,7 @@ LAST_STREAM_ID = Method("subscriptions.last-stream-id", tuple[str], _Reply[int])
 DELETE = Method("subscriptions.delete", tuple[str, OnBehalfOf, int], _Reply[None])
 LINK = Method("subscriptions.link", tuple[str, list[str], OnBehalfOf], _Reply[None])
 UNLINK = Method("subscriptions.unlink", tuple[str, list[str], OnBehalfOf, int], _Reply[None])
+SKIP = Method("subscriptions.skip", tuple[str, str, OnBehalfOf, int], _Reply[None])
 CLAIM = Method("subscriptions.claim", tuple[str, str, OnBehalfOf, str], _Reply[SubscriptionLeaseGrant])
 ACK = Method("subscriptions.ack", tuple[SubscriptionLeaseRef, list[StreamAck], str, bool], _Reply[bool])
 VERIFY_TOKEN = Method("subscriptions.verify-token", tuple[str, str], _Reply[None])
@@ -104,6 +105,10 @@ class _Forwarder(ABC):
     async def unlink(self, name: str, paths: Sequence[str], principal: OnBehalfOf, max_stream_id: int) -> None:
         """Forward the removal of links."""
         await self._write(name, UNLINK, (name, list(paths), principal, max_stream_id))
+
+    async def skip(self, name: str, path: str, principal: OnBehalfOf, max_stream_id: int) -> None:
+        """Forward the skip."""
+        await self._write(name, SKIP, (name, path, principal, max_stream_id))
 
     async def claim(
         self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str
@@ -226,6 +231,7 @@ def _operations(api: SubscriptionApi) -> dict[Method[Any, Any], _Operation]:
         DELETE: api.delete,
         LINK: api.link,
         UNLINK: api.unlink,
+        SKIP: api.skip,
         CLAIM: api.claim,
         ACK: lambda lease, acks, idempotency_key, done: api.ack(lease, acks, idempotency_key, done=done),
         VERIFY_TOKEN: api.verify_token,

@@ -26,7 +26,7 @@ from durable_streams_cluster.features.subscriptions.index import IndexedSubscrip
 from durable_streams_cluster.features.subscriptions.interface import OnBehalfOf
 from durable_streams_cluster.features.subscriptions.model import Definition
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
-from durable_streams_cluster.features.subscriptions.service import SubscriptionService
+from durable_streams_cluster.features.subscriptions.service import Authorize, SubscriptionService
 from durable_streams_cluster.features.subscriptions.signing import Keyring
 from durable_streams_cluster.features.subscriptions.wake_streams import WakeStreamRegistry
 
@@ -122,7 +122,13 @@ class LocalSubscriptions:
         ) as linked:
             async for stream in linked:
                 streams.append(
-                    LinkedStream(stream.path, stream.explicit, stream.acked, backlog_bytes=stream.backlog_bytes)
+                    LinkedStream(
+                        stream.path,
+                        stream.explicit,
+                        stream.acked,
+                        backlog_bytes=stream.backlog_bytes,
+                        checkpoint=stream.checkpoint,
+                    )
                 )
                 if len(streams) == MAX_LISTED_STREAMS:
                     break
@@ -203,6 +209,16 @@ class LocalSubscriptions:
         caller = self._admit(principal, name)
         await self._pacer.acquire(caller.name, len(paths))
         paths = validation.normalize_paths(paths, self._max_path_bytes)
+        await self._service.unlink(name, paths, await self._authorize_change(caller, name, max_stream_id))
+
+    async def skip(self, name: str, path: str, principal: OnBehalfOf, max_stream_id: int) -> None:
+        """Mark the failing message of a stream as processed."""
+        caller = self._admit(principal, name)
+        (path,) = validation.normalize_paths([path], self._max_path_bytes)
+        await self._service.skip(name, path, await self._authorize_change(caller, name, max_stream_id))
+
+    async def _authorize_change(self, caller: Subscriber, name: str, max_stream_id: int) -> Authorize:
+        """Authorize a destructive change, and return the function that repeats the check."""
 
         async def authorize(subscription: IndexedSubscription) -> None:
             if subscription.ref.id > max_stream_id:
@@ -210,7 +226,7 @@ class LocalSubscriptions:
             await self._authorizer.check_may_modify(caller, subscription)
 
         await authorize(await self._service.get(name))
-        await self._service.unlink(name, paths, authorize)
+        return authorize
 
     async def claim(
         self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str
@@ -307,7 +323,7 @@ class LocalSubscriptions:
     ) -> SubscriptionInfo:
         backlog = await self._service.measure_backlog(subscription, caller.name, backlog_lookups)
         lease = subscription.lease
-        last_error = lease.last_error
+        last_error = subscription.last_error
         if last_error is not None and not caller.owns(subscription):  # The message may name the webhook's host.
             last_error = DeliveryFailure("delivery failed; only the owner can see the cause", last_error.time_ms)
         return SubscriptionInfo(
@@ -321,7 +337,7 @@ class LocalSubscriptions:
             wake_stream=definition.spec.wake_stream,
             lease_s=definition.spec.lease_ttl_ms / 1000,
             description=definition.spec.description,
-            pending=bool(subscription.pending),
+            pending=bool(subscription.pending or subscription.delayed),
             backlog=backlog,
             last_error=last_error,
             holder=lease.wake.holder if lease.wake is not None else None,
@@ -336,7 +352,7 @@ class LocalSubscriptions:
                 return "suspended"
         except Unavailable:  # Nothing is delivered until the keys of the credential's issuer can be loaded.
             return "failed"
-        return "failed" if subscription.lease.last_error is not None else "active"
+        return "failed" if subscription.last_error is not None else "active"
 
 
 def _is_leased(subscription: IndexedSubscription, generation: int) -> bool:

@@ -19,13 +19,20 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from durable_streams_client.types import DEAD_LETTER_INFIX, DeliveryFailure
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import model
-from durable_streams_cluster.features.subscriptions.model import Change, Definition, StreamState, Subscription
+from durable_streams_cluster.features.subscriptions.model import (
+    Change,
+    Definition,
+    StoredCheckpoint,
+    StreamState,
+    Subscription,
+)
 from durable_streams_cluster.features.subscriptions.pacer import Pacer, match_units
 from durable_streams_cluster.features.subscriptions.patterns import Pattern, candidate_prefixes
 from durable_streams_cluster.service.local import LocalStreamService
@@ -70,7 +77,9 @@ class IndexedSubscription(Subscription):
     __slots__ = (
         "__weakref__",
         "coverage_cache",
+        "delayed",
         "explicit_paths",
+        "failing",
         "log_path",
         "offset",
         "owner",
@@ -94,7 +103,11 @@ class IndexedSubscription(Subscription):
         self.explicit_paths: dict[str, None] = {}
         """Paths of the explicitly linked streams, as an ordered set."""
         self.pending: OrderedDict[str, None] = OrderedDict()
-        """Paths of the streams with unacknowledged data, in order of discovery."""
+        """Paths of the streams with unacknowledged data, in order of discovery, except for those in ``delayed``."""
+        self.failing: dict[str, StoredCheckpoint] = {}
+        """The checkpoints of the streams whose next message has failed, by path."""
+        self.delayed: dict[str, int] = {}
+        """The cluster time at which the backoff of a failing stream ends, by path."""
         self.remote_streams: dict[str, StreamState] = {}
         """The last reported state of each pending stream that is on another shard."""
         self.remote_resets = 0
@@ -107,6 +120,14 @@ class IndexedSubscription(Subscription):
         """The definition, for callers that know that the subscription has been fully created."""
         assert self.definition is not None
         return self.definition
+
+    @property
+    def last_error(self) -> DeliveryFailure | None:
+        """The failure of the last wake, or else of one of the failing messages."""
+        if self.lease.last_error is not None or not self.failing:
+            return self.lease.last_error
+        path, stored = next(reversed(self.failing.items()))
+        return DeliveryFailure(f"{path}: {stored.checkpoint.error}", stored.time_ms)
 
 
 _Watcher = IndexedSubscription | StreamObserver
@@ -426,6 +447,8 @@ class SubscriptionIndex:
         for path in list(subscription.explicit_paths):
             self._update_explicit_link(subscription, path)
         subscription.pending.clear()
+        subscription.failing.clear()
+        subscription.delayed.clear()
         subscription.remote_streams.clear()
 
     def _update_explicit_link(self, subscription: IndexedSubscription, path: str) -> None:
@@ -547,15 +570,15 @@ class SubscriptionIndex:
         """Return whether the subscription's pattern matches a path.
 
         Wake streams never match. Otherwise, two subscriptions to ``**`` would wake each other in an endless loop. Only
-        ``stream`` can tell that a path on another shard is a wake stream.
+        ``stream`` can tell that a path on another shard is a wake stream. Dead-letter streams never match either.
         """
         is_wake_stream = stream.is_wake_stream if stream is not None else path in self._wake_streams
         if subscription.pattern is None or is_wake_stream or path.startswith(RESERVED_PREFIX):
             return False
-        return subscription.pattern.matches(path)
+        return DEAD_LETTER_INFIX not in path and subscription.pattern.matches(path)
 
     def refresh_pending(self, subscription: IndexedSubscription, path: str) -> bool:
-        """Recompute whether a stream has pending work, and return whether that status changed."""
+        """Recompute whether a stream is pending or delayed, and return whether that status changed."""
         stream, link = self.lookup(path, subscription.remote_streams), subscription.links.get(path)
         if stream is None and link is not None and not link.explicit and self.is_local(path):
             del subscription.links[path]  # A stream that is recreated at this path starts unacknowledged.
@@ -564,8 +587,14 @@ class SubscriptionIndex:
         )
         if not is_pending:
             subscription.remote_streams.pop(path, None)
+        subscription.failing.pop(path, None)
+        was_delayed = subscription.delayed.pop(path, None) is not None
+        if is_pending and stream and link and link.stored and stream.checkpoint_of(link, self._group.term).error:
+            subscription.failing[path] = link.stored
+            if link.stored.retry_at_ms:
+                subscription.delayed[path], is_pending = link.stored.retry_at_ms, False
         if is_pending == (path in subscription.pending):
-            return False
+            return was_delayed != (path in subscription.delayed)
         if is_pending:
             subscription.pending[path] = None
         else:

@@ -70,6 +70,10 @@ class SubscriptionApi(Protocol):
         """Remove explicit links. A subscription counts as missing if the ID of its log exceeds ``max_stream_id``."""
         ...
 
+    async def skip(self, name: str, path: str, principal: OnBehalfOf, max_stream_id: int) -> None:
+        """Mark the failing message of a stream as processed. ``max_stream_id`` is as for ``unlink``."""
+        ...
+
     async def claim(
         self, name: str, worker: str, principal: OnBehalfOf, idempotency_key: str
     ) -> SubscriptionLeaseGrant:

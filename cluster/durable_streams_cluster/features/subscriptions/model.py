@@ -5,11 +5,12 @@ harmless to replay part of the log. The field names are part of the stored forma
 """
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Literal, NamedTuple
 
 import msgspec
 
-from durable_streams_client.types import PendingStream
+from durable_streams_client.types import NO_CHECKPOINT, Checkpoint, PendingStream
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease
 from durable_streams_cluster.streams.metadata import Generation
@@ -45,6 +46,16 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     """The credential on whose authority the subscription acts."""
 
 
+class StoredCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A worker's checkpoint, with the Raft term and the Unix time at which it was stored."""
+
+    checkpoint: Checkpoint
+    term: int
+    time_ms: int
+    retry_at_ms: int = 0
+    """Cluster time at which the backoff ends. The stream is withheld until the leader resets this to 0."""
+
+
 class SubscriptionLink(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A subscription's cursor in one stream."""
 
@@ -56,6 +67,7 @@ class SubscriptionLink(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the stream was linked by its path rather than matched by the pattern."""
     generation: int = 0
     """Offset generation of the acknowledged position. The cursor never covers data of a later generation."""
+    stored: StoredCheckpoint | None = None
 
 
 class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -87,6 +99,16 @@ class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """
         return max(self.head, self.processed_position(link))
 
+    def checkpoint_of(self, link: SubscriptionLink | None, term: int) -> Checkpoint:
+        """Return the part of a link's checkpoint that still applies in the Raft term ``term``."""
+        if link is None or link.stored is None or link.stream_id != self.id:
+            return NO_CHECKPOINT
+        checkpoint = link.stored.checkpoint
+        if link.acked != self.acked_position(link):  # Retention or a restore has removed the append.
+            return Checkpoint(dead_letters=checkpoint.dead_letters)
+        # After an election, the likely cause of an unfinished attempt is the outage and not the message.
+        return checkpoint if link.stored.term == term else replace(checkpoint, running=False)
+
     def processed_position(self, link: SubscriptionLink | None) -> int:
         """Return ``acked_position`` as it would be without retention.
 
@@ -117,6 +139,7 @@ class StreamProgress(NamedTuple):
     """The link that would acknowledge everything up to the tail."""
     backlog_bytes: int = 0
     """The size of the unacknowledged data."""
+    checkpoint: Checkpoint = NO_CHECKPOINT
 
     @property
     def is_pending(self) -> bool:
@@ -125,7 +148,7 @@ class StreamProgress(NamedTuple):
 
     def to_pending(self) -> PendingStream:
         """Return the representation that is sent to workers."""
-        return PendingStream(self.path, self.explicit, self.acked, self.tail)
+        return PendingStream(self.path, self.explicit, self.acked, self.tail, checkpoint=self.checkpoint)
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):

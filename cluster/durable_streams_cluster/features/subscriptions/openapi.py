@@ -45,9 +45,26 @@ _SPEC: Schema = {
     "examples": [{"type": "pull-wake", "pattern": "chats/*", "wake_stream": "wakes/agents"}],
 }
 _LEASE = {"wake_id": STRING, "generation": {"type": "integer"}}
+_NUMBER = integer(0, validation.MAX_CHECKPOINT_NUMBER)
+_CHECKPOINT = record(
+    {},
+    checksum=explain(_NUMBER, "A nonzero value that identifies the content of the append after the offset."),
+    processed=explain(_NUMBER, "The number of that append's messages that are processed."),
+    failures=explain(_NUMBER, "The number of failed attempts to process the next message."),
+    error={**STRING, "maxLength": validation.MAX_CHECKPOINT_ERROR_CHARS},
+    running=explain(BOOLEAN, "Whether an attempt has started and not ended. A leader election resets it."),
+    dead_letters=explain(_NUMBER, "The number of the stream's messages that were ever dead-lettered."),
+)
+_STREAM_ACK = record(
+    {"offset": STRING},
+    stream=STRING,
+    path=explain(STRING, "An alias of `stream`."),
+    checkpoint=_CHECKPOINT,
+    retry_after_ms=explain(integer(0, validation.MAX_RETRY_AFTER_MS), "The backoff. Requires `checkpoint.error`."),
+)
 _ACK = record(
     _LEASE,
-    acks={**_PATHS, "items": record({"offset": STRING}, stream=STRING, path=explain(STRING, "An alias of `stream`."))},
+    acks={**_PATHS, "items": _STREAM_ACK},
     done=explain(BOOLEAN, "Whether to end the lease instead of renewing it."),
 )
 _SUMMARY = {
@@ -69,18 +86,17 @@ _SUMMARY = {
         }
     ),
     "status": one_of("active", "failed", "suspended"),
-    "last_error": explain(
-        nullable(record({"message": STRING, "time": TIME})),
-        "Why the last delivery failed. Null once a delivery succeeds or a worker claims the wake.",
-    ),
+    "last_error": explain(nullable(record({"message": STRING, "time": TIME})), "Why a wake or a message is failing."),
     "generation": integer(),
     "holder": nullable(STRING),
     "created_at": TIME,
     "description": nullable(STRING),
 }
 _LINK = {"path": STRING, "link_type": one_of("explicit", "glob"), "acked_offset": STRING}
-_SUBSCRIPTION = record({**_SUMMARY, "streams": array(record({**_LINK, "backlog_bytes": integer()}))})
-_WORK = array(record({**_LINK, "tail_offset": streams.OFFSET, "has_pending": BOOLEAN}))
+_SUBSCRIPTION = record(
+    {**_SUMMARY, "streams": array(record({**_LINK, "backlog_bytes": integer()}, checkpoint=_CHECKPOINT))}
+)
+_WORK = array(record({**_LINK, "tail_offset": streams.OFFSET, "has_pending": BOOLEAN}, checkpoint=_CHECKPOINT))
 _GRANT = record({**_LEASE, "token": STRING, "streams": _WORK, "lease_ttl_ms": integer()})
 _JWKS = record({"keys": array(record(dict.fromkeys(("kty", "crv", "x", "kid", "use", "alg"), STRING)))})
 
@@ -188,6 +204,18 @@ SECTION = Section(
             scopes=_SCOPES,
             parameters=[_ID, Segment("path", "The stream's path.", streams.PATH)],
             responses={204: Success("The stream is no longer linked explicitly.")},
+            errors=_change_errors(),
+        ),
+        Operation(
+            name="skipMessage",
+            request=f"POST {_URL}/{{id}}/skip",
+            routes=["subscription.skip"],
+            summary="Skip a failing message",
+            scopes=_SCOPES,
+            parameters=[_ID, streams.BODY_CODING],
+            body=_json(record({"stream": STRING})),
+            is_body_required=True,
+            responses={204: Success("The stream's failing message counts as processed.")},
             errors=_change_errors(),
         ),
         Operation(

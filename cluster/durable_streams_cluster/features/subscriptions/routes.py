@@ -36,7 +36,7 @@ _STATUS: Mapping[str, int] = {
     "SUBSCRIPTION_NOT_FOUND": 404,
 }
 
-Operation = Literal["list", "create", "read", "delete", "link", "unlink", "claim", "ack", "release", "keys"]
+Operation = Literal["list", "create", "read", "delete", "link", "unlink", "skip", "claim", "ack", "release", "keys"]
 
 
 class RouteMatch(NamedTuple):
@@ -94,6 +94,8 @@ class JsonHandler:
                 await api.link(name, schemas.decode_paths(request.body), principal)
             case "unlink":
                 await api.unlink(name, [request.route.stream], principal, await api.read_last_stream_id(name))
+            case "skip":
+                await api.skip(name, schemas.decode_skip(request.body), principal, await api.read_last_stream_id(name))
             case "claim":
                 worker = schemas.decode_worker(request.body)
                 return 200, schemas.encode_grant(await api.claim(name, worker, principal, key))
@@ -210,6 +212,8 @@ def _match_routes(path: str) -> dict[str, RouteMatch]:
             return {"POST": RouteMatch("link", name)}
         case "subscriptions", ["streams", *stream]:
             return {"DELETE": RouteMatch("unlink", name, _decode_segment("/".join(stream)))}
+        case "subscriptions", ["skip"]:
+            return {"POST": RouteMatch("skip", name)}
         case "subscriptions", ["claim"]:
             return {"POST": RouteMatch("claim", name)}
         case "subscriptions", ["callback" | "ack"]:

@@ -45,6 +45,10 @@ class _LinkBody(msgspec.Struct):
     streams: list[str]
 
 
+class _SkipBody(msgspec.Struct):
+    stream: str
+
+
 class _ClaimBody(msgspec.Struct):
     worker: str
 
@@ -54,6 +58,8 @@ class _Ack(msgspec.Struct):
     stream: str = ""
     path: str = ""
     """An alias of ``stream`` that other servers accept."""
+    checkpoint: types.Checkpoint = types.NO_CHECKPOINT
+    retry_after_ms: int = 0
 
 
 class AckBody(msgspec.Struct):
@@ -66,7 +72,11 @@ class AckBody(msgspec.Struct):
 
     def stream_acks(self) -> list[types.StreamAck]:
         """Return the acknowledged offsets."""
-        return [types.StreamAck(ack.stream or ack.path, ack.offset) for ack in self.acks]
+        for ack in self.acks:  # JSON allows numbers that are too large to forward to the subscription's shard.
+            validation.check_checkpoint(ack.checkpoint, ack.retry_after_ms)
+        return [
+            types.StreamAck(ack.stream or ack.path, ack.offset, ack.checkpoint, ack.retry_after_ms) for ack in self.acks
+        ]
 
 
 class _WebhookResponseBody(msgspec.Struct):
@@ -93,6 +103,11 @@ def decode_spec(body: bytes) -> types.SubscriptionSpec:
 def decode_paths(body: bytes) -> list[str]:
     """Decode the body of a link request."""
     return _decode(body, _LinkBody).streams
+
+
+def decode_skip(body: bytes) -> str:
+    """Decode the body of a skip request, and return the stream's path."""
+    return _decode(body, _SkipBody).stream
 
 
 def decode_worker(body: bytes) -> str:
@@ -193,7 +208,8 @@ def _summary(info: types.SubscriptionInfo) -> dict[str, Any]:
 
 
 def _linked_stream(stream: types.LinkedStream) -> dict[str, Any]:
-    return {"path": stream.path, "link_type": "explicit" if stream.explicit else "glob", "acked_offset": stream.offset}
+    link = {"path": stream.path, "link_type": "explicit" if stream.explicit else "glob", "acked_offset": stream.offset}
+    return link if stream.checkpoint == types.NO_CHECKPOINT else {**link, "checkpoint": stream.checkpoint}
 
 
 def _pending_stream(stream: types.PendingStream) -> dict[str, Any]:

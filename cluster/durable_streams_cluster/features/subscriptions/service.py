@@ -7,17 +7,18 @@ use different nodes.
 
 import asyncio
 import base64
+import dataclasses
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, aclosing
-from itertools import islice
+from itertools import chain, islice
 from random import Random
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from durable_streams_client.types import Backlog, StreamAck, SubscriptionLeaseRef
+from durable_streams_client.types import NO_CHECKPOINT, Backlog, Checkpoint, StreamAck, SubscriptionLeaseRef
 from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.clock import Clock
@@ -34,6 +35,7 @@ from durable_streams_cluster.features.subscriptions.model import (
     CanonicalSpec,
     Change,
     Definition,
+    StoredCheckpoint,
     StreamProgress,
     StreamState,
     SubscriptionLink,
@@ -58,6 +60,8 @@ MAX_PATH_BYTES_PER_WAKE = 128 * 1024
 """Maximum total size of their paths. The acknowledgement of a wake must fit into one request."""
 DESCRIBE_BATCH = 1_000
 """Number of explicit links that a listing looks up at once."""
+MAX_RETRIES_PER_RECORD = 100
+"""Maximum number of backoffs that one record ends."""
 MAX_ATTEMPTS = 50
 """Maximum number of compare-and-append attempts for one operation."""
 
@@ -109,6 +113,8 @@ class SubscriptionService:
         self._clock = clock
         self._rng = rng
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self.dead_letter_count = 0
+        """Number of dead letters that workers have reported to this node."""
 
     def now_ms(self) -> int:
         """Return the cluster time in milliseconds."""
@@ -310,6 +316,7 @@ class SubscriptionService:
             Whether the lease ended with work still pending. Until the next wake, a retry of that request succeeds.
         """
         remote, remote_statuses = await self._catalog.check_remote_acks(acks, self._owner_of(lease.subscription))
+        dead_letters: dict[str, int] = {}
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, bool]:
             if idempotency_key and subscription.lease.ended_by == idempotency_key:
@@ -317,15 +324,23 @@ class SubscriptionService:
             for generation in (token_generation, lease.generation):
                 leases.check_not_fenced(subscription.lease, generation, lease.wake_id)
             links = self._links_for_acks(subscription, acks, remote, remote_statuses)
+            for path, link in links.items():
+                dead_letters[path] = _count_dead_letters(link) - _count_dead_letters(subscription.links.get(path))
             has_pending = any(path not in links for path in subscription.pending) or any(
-                _has_unacked_data(self.index.lookup(path, remote), link) for path, link in links.items()
+                _is_pending(self.index.lookup(path, remote), link) for path, link in links.items()
             )
             if done:
                 return Change(lease=leases.end_wake(subscription.lease, idempotency_key), links=links), has_pending
             ttl_ms = subscription.checked_definition.spec.lease_ttl_ms
             return Change(lease=leases.renew(subscription.lease, self.now_ms(), ttl_ms), links=links), False
 
-        return await self.update(lease.subscription, decide, authorize=authorize, stream_count=len(acks))
+        next_wake = await self.update(lease.subscription, decide, authorize=authorize, stream_count=len(acks))
+        for path, count in dead_letters.items():
+            if count > 0:
+                self.dead_letter_count += count
+                fields = {"subscription": lease.subscription, "stream": path}
+                log.warning("worker dead-lettered a message", extra={"fields": fields})
+        return next_wake
 
     def _owner_of(self, name: str) -> str | None:
         subscription = self.index.by_name.get(name)
@@ -343,10 +358,15 @@ class SubscriptionService:
         for ack in acks:
             path = ack.path.strip("/")
             stream = self.index.lookup(path, remote)
-            if ack.offset == NEVER_ACKED or stream is None:
+            if stream is None:
                 continue
             if not self.index.covers(subscription, path, stream):
                 continue  # The stream was unlinked after the wake was delivered. The other acks still apply.
+            link, current = subscription.links.get(path), self._get_progress(subscription, path, stream)
+            if ack.offset == current.acked and _supersedes(ack.checkpoint, current.checkpoint):
+                links[path] = self._link_for_ack(stream, stream.acked_position(link), ack, current)
+            if ack.offset in (NEVER_ACKED, current.acked):
+                continue
             try:
                 offset = offsets.parse(ack.offset)
             except ValueError as error:
@@ -356,10 +376,49 @@ class SubscriptionService:
                 raise SubscriptionError(
                     "INVALID_OFFSET", f"{quote_value(path)}: offset {offset} is not the end of an append"
                 )
-            link = subscription.links.get(path)
             if status is OffsetStatus.BOUNDARY and offset.position > stream.acked_position(link):
-                links[path] = stream.link_at(offset.position, explicit=link is not None and link.explicit)
+                links[path] = self._link_for_ack(stream, offset.position, ack, current)
         return links
+
+    def _link_for_ack(
+        self, stream: StreamState, position: int, ack: StreamAck, current: StreamProgress
+    ) -> SubscriptionLink:
+        dead_letters = max(ack.checkpoint.dead_letters, current.checkpoint.dead_letters)
+        checkpoint = dataclasses.replace(ack.checkpoint, dead_letters=dead_letters)
+        retry_at_ms = self.now_ms() + ack.retry_after_ms if ack.retry_after_ms else 0
+        stored = StoredCheckpoint(checkpoint, self._group.term, self._clock.wall_ms(), retry_at_ms)
+        link = stream.link_at(position, explicit=current.explicit)
+        return link if checkpoint == NO_CHECKPOINT else replace(link, stored=stored)
+
+    async def end_backoffs(self, name: str) -> None:
+        """Make the streams whose backoff has elapsed pending again.
+
+        This is a write, so that the node that receives the next claim agrees regardless of its clock.
+        """
+
+        def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
+            now_ms = self.now_ms()
+            due = (path for path, retry_at_ms in subscription.delayed.items() if retry_at_ms <= now_ms)
+            links: dict[str, SubscriptionLink | None] = {}
+            for path in islice(due, MAX_RETRIES_PER_RECORD):
+                if (link := subscription.links.get(path)) and link.stored:
+                    links[path] = replace(link, stored=replace(link.stored, retry_at_ms=0))
+            return Change(links=links) if links else None, None
+
+        await self.update(name, decide)
+
+    async def skip(self, name: str, path: str, authorize: Authorize) -> None:
+        """Mark the failing message of a stream as processed, and end its backoff."""
+
+        def decide(subscription: IndexedSubscription) -> tuple[Change | None, None]:
+            link = subscription.links.get(path)
+            if link is None or link.stored is None or not (failed := link.stored.checkpoint).error:
+                raise SubscriptionError("INVALID_REQUEST", f"stream {quote_value(path)} has no failing message to skip")
+            checkpoint = Checkpoint(failed.checksum, failed.processed + 1, dead_letters=failed.dead_letters)
+            stored = replace(link.stored, checkpoint=checkpoint, retry_at_ms=0)
+            return Change(links={path: replace(link, stored=stored)}), None
+
+        await self.update(name, decide, authorize=authorize)
 
     def links_for_completed_work(
         self, subscription: IndexedSubscription, work: Iterable[StreamProgress]
@@ -393,7 +452,7 @@ class SubscriptionService:
         path_bytes = 0
         for path in islice(subscription.pending, MAX_STREAMS_PER_WAKE):
             stream = self.index.lookup(path, subscription.remote_streams)
-            progress = _get_progress(subscription, path, stream)
+            progress = self._get_progress(subscription, path, stream)
             if stream is not None and progress.is_pending:
                 streams.append(progress)
                 _log_trimmed_work(subscription, path, stream)
@@ -402,13 +461,24 @@ class SubscriptionService:
                 break
         return streams
 
+    def _get_progress(self, subscription: IndexedSubscription, path: str, stream: StreamState | None) -> StreamProgress:
+        link = subscription.links.get(path)
+        explicit = link is not None and link.explicit
+        if stream is None:
+            return StreamProgress(path, explicit, NEVER_ACKED, "", SubscriptionLink(0, 0, explicit))
+        acked, tail = stream.acked_position(link), stream.offset_at(stream.tail)
+        offset = str(stream.offset_at(acked)) if acked else NEVER_ACKED
+        completed = SubscriptionLink(stream.id, stream.tail, explicit, tail.generation)
+        checkpoint = stream.checkpoint_of(link, self._group.term)
+        return StreamProgress(path, explicit, offset, str(tail), completed, stream.tail - acked, checkpoint)
+
     async def measure_backlog(self, subscription: IndexedSubscription, reader: str | None, max_streams: int) -> Backlog:
         """Return the unacknowledged data, from at most ``max_streams`` lookups. This counts as work of ``reader``."""
-        streams, size_bytes = len(subscription.pending), 0
-        for path in list(islice(subscription.pending, max_streams)):
+        streams, size_bytes = len(subscription.pending) + len(subscription.delayed), 0
+        for path in list(islice(chain(subscription.pending, subscription.delayed), max_streams)):
             await self._pacer.acquire(reader)
             stream = self.index.lookup(path, subscription.remote_streams)
-            size_bytes += _get_progress(subscription, path, stream).backlog_bytes
+            size_bytes += self._get_progress(subscription, path, stream).backlog_bytes
         is_truncated = streams > max_streams or not self.watches.is_synced(subscription)
         return Backlog(streams, size_bytes, truncated=is_truncated)
 
@@ -422,12 +492,12 @@ class SubscriptionService:
             remote = await self._catalog.describe_remote(paths, reader)
             for path in paths:
                 await self._pacer.acquire(reader)
-                yield _get_progress(subscription, path, self.index.lookup(path, remote))
+                yield self._get_progress(subscription, path, self.index.lookup(path, remote))
         if with_matches and definition is not None and definition.spec.pattern is not None:
             async with aclosing(self._catalog.scan(definition.spec.pattern, reader)) as matches:
                 async for path, stream in matches:
                     if path not in subscription.explicit_paths and self.index.covers(subscription, path, stream):
-                        yield _get_progress(subscription, path, stream)
+                        yield self._get_progress(subscription, path, stream)
 
     # ---------------------------------------------------------------------------------------------------------- changes
 
@@ -543,19 +613,18 @@ def _link_at_tail(stream: StreamState | None, *, explicit: bool) -> Subscription
     return stream.link_at(stream.tail, explicit=explicit) if stream is not None else SubscriptionLink(0, 0, explicit)
 
 
-def _has_unacked_data(stream: StreamState | None, link: SubscriptionLink | None) -> bool:
-    return stream is not None and stream.acked_position(link) < stream.tail
+def _supersedes(new: Checkpoint, old: Checkpoint) -> bool:
+    """Return whether a checkpoint replaces another at the same offset. A late one must not undo a skip."""
+    return new.checksum != 0 and (new.checksum != old.checksum or new.processed >= old.processed)
 
 
-def _get_progress(subscription: IndexedSubscription, path: str, stream: StreamState | None) -> StreamProgress:
-    link = subscription.links.get(path)
-    explicit = link is not None and link.explicit
-    if stream is None:
-        return StreamProgress(path, explicit, NEVER_ACKED, "", SubscriptionLink(0, 0, explicit))
-    acked, tail = stream.acked_position(link), stream.offset_at(stream.tail)
-    offset = str(stream.offset_at(acked)) if acked else NEVER_ACKED
-    completed = SubscriptionLink(stream.id, stream.tail, explicit, tail.generation)
-    return StreamProgress(path, explicit, offset, str(tail), completed, stream.tail - acked)
+def _count_dead_letters(link: SubscriptionLink | None) -> int:
+    return link.stored.checkpoint.dead_letters if link and link.stored else 0
+
+
+def _is_pending(stream: StreamState | None, link: SubscriptionLink | None) -> bool:
+    is_delayed = link and link.stored and link.stored.retry_at_ms
+    return stream is not None and stream.acked_position(link) < stream.tail and not is_delayed
 
 
 def _log_trimmed_work(subscription: IndexedSubscription, path: str, stream: StreamState) -> None:

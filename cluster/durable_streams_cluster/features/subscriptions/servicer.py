@@ -8,7 +8,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from durable_streams_client import types
-from durable_streams_client.transport.grpc.subscriptions import TYPES
+from durable_streams_client.transport.grpc.subscriptions import TYPES, decode_checkpoint
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.authorization import delegate
@@ -52,6 +52,7 @@ class SubscriptionsServicer:
             "DeleteSubscription": self._delete,
             "LinkStreams": self._link,
             "UnlinkStreams": self._unlink,
+            "SkipMessage": self._skip,
             "Claim": self._claim,
             "Ack": self._ack,
             "Release": self._release,
@@ -86,6 +87,11 @@ class SubscriptionsServicer:
         await self._api.unlink(request.subscription_id, request.paths, delegate(caller), max_stream_id)
         return pb.UnlinkStreamsResponse()
 
+    async def _skip(self, caller: Principal, request: pb.SkipMessageRequest) -> pb.SkipMessageResponse:
+        max_stream_id = await self._api.read_last_stream_id(request.subscription_id)
+        await self._api.skip(request.subscription_id, request.path, delegate(caller), max_stream_id)
+        return pb.SkipMessageResponse()
+
     async def _claim(self, caller: Principal, request: pb.ClaimRequest) -> pb.ClaimResponse:
         grant = await self._api.claim(
             request.subscription_id, request.worker, delegate(caller), request.idempotency_key
@@ -96,7 +102,11 @@ class SubscriptionsServicer:
             token=grant.lease.token,
             streams=[
                 pb.PendingStream(
-                    path=stream.path, explicit=stream.explicit, acked_offset=stream.offset, tail_offset=stream.tail
+                    path=stream.path,
+                    explicit=stream.explicit,
+                    acked_offset=stream.offset,
+                    tail_offset=stream.tail,
+                    checkpoint=pb.Checkpoint(**asdict(stream.checkpoint)),
                 )
                 for stream in grant.streams
             ],
@@ -104,7 +114,10 @@ class SubscriptionsServicer:
         )
 
     async def _ack(self, _: Principal, request: pb.AckRequest) -> pb.AckResponse:
-        acks = [types.StreamAck(ack.path, ack.offset) for ack in request.acks]
+        acks = [
+            types.StreamAck(ack.path, ack.offset, decode_checkpoint(ack.checkpoint), ack.retry_after_ms)
+            for ack in request.acks
+        ]
         next_wake = await self._api.ack(_decode_lease(request.lease), acks, request.idempotency_key, done=request.done)
         return pb.AckResponse(next_wake=next_wake)
 
@@ -170,6 +183,7 @@ def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:
                 explicit=stream.explicit,
                 acked_offset=stream.offset,
                 backlog_bytes=stream.backlog_bytes,
+                checkpoint=pb.Checkpoint(**asdict(stream.checkpoint)),
             )
             for stream in info.streams
         ],

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from durable_streams_client.types import StreamAck, SubscriptionSpec
+from durable_streams_client.types import Checkpoint, StreamAck, SubscriptionSpec
 from durable_streams_cluster.api.validation import BadRequest, validate_path
 from durable_streams_cluster.features.subscriptions import patterns
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
@@ -19,6 +19,9 @@ MAX_NAME_LENGTH = 256
 MAX_DESCRIPTION_CHARS = 1024
 MAX_STREAMS_PER_REQUEST = 1_000
 MIN_LEASE_MS, MAX_LEASE_MS = 1_000, 600_000
+MAX_RETRY_AFTER_MS = 3_600_000
+MAX_CHECKPOINT_ERROR_CHARS = 600
+MAX_CHECKPOINT_NUMBER = 2**31 - 1
 
 
 def invalid(field: str, rule: str) -> SubscriptionError:
@@ -50,6 +53,18 @@ def check_acks(acks: Sequence[StreamAck], max_path_bytes: int) -> None:
     for ack in acks:
         check_size("acks: stream", len(ack.path.strip("/")), max_path_bytes)
         check_size("acks: offset", len(ack.offset), MAX_OPAQUE_BYTES)
+        check_checkpoint(ack.checkpoint, ack.retry_after_ms)
+
+
+def check_checkpoint(checkpoint: Checkpoint, retry_after_ms: int) -> None:
+    """Check the fields of an acknowledgement that extend the protocol."""
+    numbers = checkpoint.checksum, checkpoint.processed, checkpoint.failures, checkpoint.dead_letters
+    if not all(0 <= number <= MAX_CHECKPOINT_NUMBER for number in numbers):
+        raise invalid("acks: checkpoint", f"its numbers must be from 0 to {MAX_CHECKPOINT_NUMBER}")
+    if len(checkpoint.error) > MAX_CHECKPOINT_ERROR_CHARS:
+        raise invalid("acks: checkpoint", f"its error is longer than {MAX_CHECKPOINT_ERROR_CHARS} characters")
+    if not 0 <= retry_after_ms <= (MAX_RETRY_AFTER_MS if checkpoint.error else 0):
+        raise invalid("acks: retry_after_ms", f"must be from 0 to {MAX_RETRY_AFTER_MS}, and requires checkpoint.error")
 
 
 def normalize_spec(spec: SubscriptionSpec, max_path_bytes: int) -> CanonicalSpec:

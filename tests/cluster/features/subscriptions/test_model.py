@@ -6,13 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from durable_streams_client.types import DeliveryFailure
+from durable_streams_client.types import Checkpoint, DeliveryFailure
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease, Wake
 from durable_streams_cluster.features.subscriptions.model import (
     CanonicalSpec,
     Change,
     Definition,
+    StoredCheckpoint,
     StreamState,
     Subscription,
     SubscriptionLink,
@@ -79,7 +80,10 @@ def test_stored_format_is_stable() -> None:
         True,
         DEFINITION,
         SubscriptionLease(2, Wake("w", 7, "Ada", 1), DeliveryFailure("no", 6)),
-        {"a/b": SubscriptionLink(3, 4, True, 8), "c": None},
+        {
+            "a/b": SubscriptionLink(3, 4, True, 8, StoredCheckpoint(Checkpoint(1, 2, 3, "no", True, 4), 5, 6, 7)),
+            "c": None,
+        },
         "me",
     )
     text = (
@@ -87,7 +91,8 @@ def test_stored_format_is_stable() -> None:
         b'"created_at_ms":5,"base_url":"http://here/v1/stream","credential":{"principal":"token a","fingerprint":"f"}},'
         b'"lease":{"generation":2,"wake":{"id":"w","due_ms":7,"holder":"Ada","attempts":1},'
         b'"last_error":{"message":"no","time_ms":6}},'
-        b'"links":{"a/b":[3,4,true,8],"c":null},"write_id":"me"}'
+        b'"links":{"a/b":[3,4,true,8,[{"checksum":1,"processed":2,"failures":3,"error":"no","running":true,'
+        b'"dead_letters":4},5,6,7]],"c":null},"write_id":"me"}'
     )
     assert encode(change) == text
     assert decode(text + b"," + encode(Change(write_id="you"))) == [change, Change(write_id="you")]

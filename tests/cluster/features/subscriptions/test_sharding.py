@@ -61,9 +61,9 @@ class Cluster:
     async def request(self, operation: str, body: Any = None, token: str = "") -> tuple[int, Any]:
         return await self.nodes[2].request(operation, self.name, body, token)
 
-    async def subscribe(self, **overrides: Any) -> None:
+    async def subscribe(self, lease_ttl_ms: int = 600_000, **overrides: Any) -> None:
         await self.write(self.wake_stream)
-        spec = pull_spec(wake_stream=self.wake_stream, lease_ttl_ms=600_000, **overrides)
+        spec = pull_spec(wake_stream=self.wake_stream, lease_ttl_ms=lease_ttl_ms, **overrides)
         assert (await self.request("create", spec))[0] == 201
 
     async def claim(self) -> Any:

@@ -19,11 +19,13 @@ import {
   truncationNote,
 } from "./subscription.js";
 
-const COLUMNS = [
+const columnsFor = (id) => [
   { header: "Stream", cell: ({ path }) => streamLink(path) },
   { header: "Matched by", cell: ({ link_type }) => (link_type === "explicit" ? "Path" : "Pattern") },
   { header: "Acknowledged offset", class: "mono", cell: ({ acked_offset }) => acked_offset },
   { header: "Backlog", align: "end", cell: ({ backlog_bytes }) => formatBytes(backlog_bytes) },
+  { header: "Failing message", cell: ({ checkpoint }) => failureCell(checkpoint) },
+  { header: "Dead letters", align: "end", cell: (stream) => deadLettersCell(id, stream) },
 ];
 
 /** Render `#/subscriptions/<id>`. */
@@ -32,7 +34,7 @@ export async function renderDetail({ root, path: id, signal }) {
   const problems = h("div", { class: "stack" });
   const summary = h("div", { class: "grid" });
   const configuration = h("div");
-  const streams = table({ label: "Streams", columns: COLUMNS, rowKey: ({ path }) => path });
+  const streams = table({ label: "Streams", columns: columnsFor(id), rowKey: ({ path }) => path });
   const footer = h("div");
 
   function update(subscription) {
@@ -84,18 +86,31 @@ function configurationRows({ type, pattern, webhook, wake_stream, created_at, de
   ].filter(([, value]) => value);
 }
 
-/** Return the streams with the largest backlog, in the server's order, so that rows do not move as backlogs change. */
+/** Return the streams with failures or the largest backlog, in the server's order, so that rows do not move. */
 function selectStreams(streams) {
-  const largest = new Set(streams.toSorted((a, b) => b.backlog_bytes - a.backlog_bytes).slice(0, MAX_ROWS));
+  const severity = ({ checkpoint }) => (checkpoint?.error ? 2 : Math.sign(checkpoint?.dead_letters ?? 0));
+  const ranked = streams.toSorted((a, b) => severity(b) - severity(a) || b.backlog_bytes - a.backlog_bytes);
+  const largest = new Set(ranked.slice(0, MAX_ROWS));
   return streams.filter((stream) => largest.has(stream));
 }
 
 function streamsFooter(count) {
-  if (count > 0) return truncationNote(count, "These streams have the largest backlog.");
+  if (count > 0) return truncationNote(count, "These streams have failures or the largest backlog.");
   return emptyState({ icon: "streams", title: "No streams", message: "No stream that you may list is linked yet." });
 }
 
-function streamLink(path) {
-  if (!session.can("read", path)) return h("span", { class: "mono" }, path);
-  return h("a", { class: "mono", href: href("streams", path) }, path);
+function failureCell({ error, failures } = {}) {
+  if (!error) return "–";
+  const cause = h("span", { class: "subscription-text truncate", title: error }, error);
+  return [cause, h("span", { class: "muted" }, `Failed attempts: ${formatCount(failures)}`)];
+}
+
+function deadLettersCell(id, { path, checkpoint }) {
+  const count = checkpoint?.dead_letters;
+  return count ? streamLink(`${path}.dead-letters/${id}`, formatCount(count)) : "–";
+}
+
+function streamLink(path, text = path) {
+  if (!session.can("read", path)) return h("span", { class: "mono" }, text);
+  return h("a", { class: "mono", href: href("streams", path) }, text);
 }

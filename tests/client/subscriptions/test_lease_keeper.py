@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 
 from durable_streams_client.errors import RetentionGoneError, UnavailableError
-from durable_streams_client.subscriptions.claim import Claim
-from durable_streams_client.subscriptions.worker import SubscriptionLeaseKeeper
+from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
 from durable_streams_client.types import Page, PendingStream, SubscriptionLeaseGrant, SubscriptionLeaseRef
 from tests.client.fake_transport import make_client
 
@@ -27,7 +26,7 @@ async def test_logs_data_trimmed_after_claim(caplog: pytest.LogCaptureFixture) -
     grant = SubscriptionLeaseGrant(
         SubscriptionLeaseRef("sub", "wake", 1, "token"), (PendingStream("s", False, "1", "9"),), 30.0
     )
-    lease = SubscriptionLeaseKeeper(session, Claim(session, grant), {}, 0)
+    lease = SubscriptionLeaseKeeper(session, grant, {})
     page = await lease.read("s")
     lease.stop_heartbeats()
     assert page is not None
@@ -50,7 +49,7 @@ async def test_leaves_streams_of_unavailable_shard_to_later_claim() -> None:
     session = make_client(PartialOutage()).session
     streams = tuple(PendingStream(path, False, "1", "9") for path in ("down/1", "up", "down/2"))
     grant = SubscriptionLeaseGrant(SubscriptionLeaseRef("sub", "wake", 1, "token"), streams, 300.0)
-    lease = SubscriptionLeaseKeeper(session, Claim(session, grant), {}, 0)
+    lease = SubscriptionLeaseKeeper(session, grant, {})
     assert await lease.read("down/1") is None
     lease.stop_heartbeats()
     assert list(lease.remaining) == ["up"]

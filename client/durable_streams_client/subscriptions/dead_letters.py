@@ -1,0 +1,77 @@
+"""Dead-letter streams, which hold the messages that workers gave up on.
+
+Each stream has its own for each subscription, in the same directory. The scopes that separate tenants therefore also
+separate their dead letters.
+"""
+
+import base64
+import contextlib
+import hashlib
+import re
+
+from durable_streams_client._internal.encoding import encode
+from durable_streams_client.errors import (
+    StreamExistsError,
+)
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.session import Session
+from durable_streams_client.types import (
+    DEAD_LETTER_INFIX,
+    START,
+    AppendRequest,
+    Checkpoint,
+    Page,
+    ProducerBatch,
+)
+
+JSON = "application/json"
+
+
+async def write(session: Session, subscription: str, path: str, message: Page, checkpoint: Checkpoint) -> None:
+    """Append a message to its dead-letter stream, unless it is already there."""
+    letter_id = f"{message.next_offset}:{checkpoint.processed}:{checkpoint.checksum}"
+    # Tenants can read their dead letters, and an exception's text may contain secrets. Keep only its type.
+    letter = {"id": letter_id, "attempts": checkpoint.failures, "error": re.split("[:;]", checkpoint.error)[0]}
+    try:
+        letter["data"] = message.data.decode()
+    except UnicodeDecodeError:
+        letter["data_base64"] = base64.b64encode(message.data).decode()
+    letters = Stream(session, path + DEAD_LETTER_INFIX + subscription, JSON)
+    with contextlib.suppress(StreamExistsError):  # An operator may have created it with an expiry.
+        await letters.create()
+    await _append_once(session, letters, letter, letter_id)
+
+
+async def replay(session: Session, subscription: str, path: str) -> int:
+    """Append the dead letters that are not replayed yet to their source, and return their number."""
+    source, letters = Stream(session, path), Stream(session, path + DEAD_LETTER_INFIX + subscription)
+    head, count = await letters.head(), 0
+    offset = max(head.metadata.get("replayed_offset", START), head.first_offset)
+    while offset < head.offset:  # Stop at this tail, because a replayed message may be dead-lettered again.
+        page = await letters.read(offset, limit=1)
+        for letter in page.json():
+            count += await _append_once(
+                session, source, _decode_data(letter, letters), f"{letter['id']}/{subscription}"
+            )
+        offset = page.next_offset
+        await letters.replace_metadata(head.metadata | {"replayed_offset": offset})
+    return count
+
+
+def _decode_data(letter: object, letters: Stream) -> bytes:
+    match letter:
+        case {"id": str(), "data": str(text)}:
+            return text.encode()
+        case {"id": str(), "data_base64": str(text)}:
+            return base64.b64decode(text)
+        case _:
+            raise ValueError(f"cannot replay {letters.path!r}: it holds a message that is not a dead letter")
+
+
+async def _append_once(session: Session, stream: Stream, data: object, key: str) -> bool:
+    """Append as the only batch of a producer that ``key`` determines. Return False if an earlier call has done so."""
+    content_type = await stream.get_content_type()
+    producer = ProducerBatch(hashlib.sha256(key.encode()).hexdigest(), 0, 0)
+    request = AppendRequest(stream.path, encode(data, content_type), content_type, producer=producer)
+    result = await session.transport.begin_append(request, session.timeout())
+    return result.resent or not result.duplicate

@@ -1,0 +1,188 @@
+"""The state of a claim in progress: its cursors, acknowledgements and heartbeats."""
+
+import asyncio
+import contextlib
+import logging
+import math
+from dataclasses import replace
+
+from durable_streams_client.errors import (
+    DurableStreamError,
+    OutcomeUnknownError,
+    RetentionGoneError,
+    StreamNotFoundError,
+    SubscriptionNotFoundError,
+    UnavailableError,
+    WorkLostError,
+)
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.clock import loop_time
+from durable_streams_client.transport.session import Session
+from durable_streams_client.types import Offset, Page, PendingStream, StreamAck, SubscriptionLeaseGrant
+
+ACK_TIMEOUT_S = 2.0
+"""The time limit of an acknowledgement with offsets, which needs the shards of all their streams."""
+HEARTBEATS_PER_LEASE = 3
+
+log = logging.getLogger(__name__)
+
+
+class SubscriptionLeaseKeeper:
+    """A claim in progress: tracks the processed offsets and sends heartbeats until it ends or is lost.
+
+    Attributes:
+        ref: The lease.
+        remaining: By path, the streams that still have data to process.
+        lost: Set when another worker may hold the lease.
+        retry_at_s: The loop time at which the last backoff ends that began under this lease.
+        is_stalled: Whether the event loop was blocked for long enough to lose the lease before the last heartbeat.
+    """
+
+    def __init__(self, session: Session, grant: SubscriptionLeaseGrant, unsent: dict[str, StreamAck]) -> None:
+        """Start the heartbeats. ``unsent`` holds the unconfirmed acknowledgements by path, and outlives the lease."""
+        self._session = session
+        self.ref, self._lease_s = grant.lease, grant.lease_s
+        self._claimed = {stream.path: stream for stream in grant.streams}
+        self.remaining = dict(self._claimed)
+        self._unsent = unsent
+        for path, stream in self._claimed.items():
+            if (ack := unsent.pop(path, None)) and _rank(ack) >= _rank(stream):
+                self.record(ack)
+        self._renewed_s = loop_time()
+        self.retry_at_s = -math.inf
+        self._are_offsets_postponed = self.is_stalled = False
+        self._ack_lock = asyncio.Lock()
+        self.lost = asyncio.Event()
+        self._heartbeats = asyncio.create_task(self._send_heartbeats())
+
+    def record(self, ack: StreamAck) -> None:
+        """Move a stream's cursor. The next ``flush`` or ``finish`` stores it."""
+        self._unsent[ack.path] = ack
+        pending = self.remaining.get(ack.path)
+        if pending is not None and ack.offset < pending.tail and not ack.retry_after_ms:
+            self.remaining[ack.path] = replace(pending, offset=ack.offset, checkpoint=ack.checkpoint)
+        else:
+            self.remaining.pop(ack.path, None)
+
+    async def read(self, path: str) -> Page | None:
+        """Return a stream's next append. If there is none, remove the stream from ``remaining``."""
+        try:
+            page = await self._read_retained(path)
+        except StreamNotFoundError:
+            page = None
+        except UnavailableError as error:
+            self._postpone_shard_of(path, error)
+            return None
+        if page is not None and page.bodies:
+            return page
+        self.remaining.pop(path, None)
+        return None
+
+    async def _read_retained(self, path: str) -> Page | None:
+        stream, offset = Stream(self._session, path), self.remaining[path].offset
+        try:
+            return await stream.read(offset, limit=1)
+        except RetentionGoneError as error:
+            fields = {"subscription": self.ref.subscription, "stream": path, "from": offset, "to": error.offset}
+            log.warning("unprocessed data is no longer retained; skipping it", extra={"fields": fields})
+            return await stream.read(error.offset, limit=1) if error.offset else None
+
+    def _postpone_shard_of(self, path: str, error: UnavailableError) -> None:
+        """Leave a shard's streams to a later claim. Retrying under this lease would hold up all other shards."""
+        fields = {"subscription": self.ref.subscription, "stream": path, "error": str(error)}
+        log.warning("stream is unavailable; leaving its data to a later claim", extra={"fields": fields})
+        shard_of = self._session.transport.shard_of
+        for other in [other for other in self.remaining if shard_of(other) == shard_of(path)]:
+            del self.remaining[other]
+
+    async def flush(self, path: str) -> None:
+        """Store all cursors, unless a concurrent call has stored that of ``path``. Raises WorkLostError."""
+        async with self._ack_lock:
+            if self.lost.is_set():
+                raise WorkLostError("the worker's lease has expired")
+            if path in self._unsent and not self._are_offsets_postponed:
+                await self._store_cursors(done=False)
+
+    async def finish(self) -> bool:
+        """Store the cursors and end the lease. Return whether work is still pending."""
+        return await self._store_cursors(done=True)
+
+    def abandon(self) -> None:
+        """End the lease in the background, because the caller is stuck."""
+
+        async def release() -> None:
+            with contextlib.suppress(DurableStreamError):  # The lease then expires.
+                await self.finish()
+
+        self.lost.set()
+        self.stop_heartbeats()
+        self._heartbeats = asyncio.create_task(release())
+
+    def _collect_acks(self) -> list[StreamAck]:
+        return [ack for path, ack in self._unsent.items() if path in self._claimed and not self._are_offsets_postponed]
+
+    async def _store_cursors(self, *, done: bool) -> bool:
+        if acks := self._collect_acks():
+            limit_s = min(ACK_TIMEOUT_S, self._session.timeout())
+            with contextlib.suppress(UnavailableError, OutcomeUnknownError):
+                return await self._send_ack(acks, done=done, timeout_s=limit_s)
+            # A heartbeat needs only the subscription's shard. If the offsets fail again after it, another one is down.
+            await self._send_ack([], done=False)
+            try:
+                return await self._send_ack(acks, done=done, timeout_s=limit_s)
+            except (UnavailableError, OutcomeUnknownError) as error:
+                self._postpone_offsets(error)
+        return await self._send_ack([], done=done)
+
+    def _postpone_offsets(self, error: DurableStreamError) -> None:
+        """End this lease early, and leave its offsets to later claims, which omit the streams of a down shard."""
+        fields = {"subscription": self.ref.subscription, "error": str(error)}
+        log.warning("cannot acknowledge offsets; leaving them to a later claim", extra={"fields": fields})
+        self._are_offsets_postponed = True
+        self.remaining.clear()
+
+    async def _send_ack(self, acks: list[StreamAck], *, done: bool, timeout_s: float | None = None) -> bool:
+        sent_s, timeout_s = loop_time(), self._session.timeout(timeout_s)
+        has_pending = await self._session.transport.subscriptions.ack(self.ref, acks, timeout_s, done=done)
+        self._renewed_s = max(self._renewed_s, sent_s)
+        for ack in acks:
+            if self._unsent.get(ack.path) is ack:
+                del self._unsent[ack.path]
+        return has_pending
+
+    async def _send_heartbeats(self) -> None:
+        wait_s = interval_s = self._lease_s / HEARTBEATS_PER_LEASE
+        while True:
+            due_s = loop_time() + wait_s
+            await asyncio.sleep(wait_s)
+            self.is_stalled = loop_time() - due_s > interval_s
+            # Retry a failure early: the next attempt may reach another node.
+            wait_s = interval_s if await self._heartbeat(interval_s) else interval_s / 10
+
+    async def _heartbeat(self, timeout_s: float) -> bool:
+        """Send one heartbeat, and return whether the server responded."""
+        try:
+            await self._send_ack([], done=False, timeout_s=timeout_s)
+        except (WorkLostError, SubscriptionNotFoundError):
+            self.lost.set()
+            self.stop_heartbeats()
+        except DurableStreamError as error:
+            log.warning(
+                "lease heartbeat failed: %s",
+                error,
+                extra={"fields": {"subscription": self.ref.subscription}},
+            )
+            if loop_time() - self._renewed_s >= self._lease_s:
+                self.lost.set()  # The lease has expired, even though no server could confirm it.
+                self.stop_heartbeats()
+            return False
+        return True
+
+    def stop_heartbeats(self) -> None:
+        """Stop renewing the lease."""
+        self._heartbeats.cancel()
+
+
+def _rank(cursor: StreamAck | PendingStream) -> tuple[Offset, int, int]:
+    """Return a key that is greater for a later cursor. Offsets sort lexicographically (PROTOCOL 8)."""
+    return cursor.offset, cursor.checkpoint.processed, cursor.checkpoint.failures
