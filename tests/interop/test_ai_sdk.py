@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import secrets
 import sys
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ pytestmark = pytest.mark.nightly(part="browser")
 
 PROJECT = Path(__file__).parent / "ai_sdk"
 SEQUENCE_COUNT = 500
+SEQUENCES_PER_TEST = 50
 
 
 @contextlib.contextmanager
@@ -50,10 +50,10 @@ def run(script: str, timeout_s: float, **config: Any) -> str:
     return npm.run_script(PROJECT / script, [json.dumps(config)], timeout_s, PROJECT, imports=imports)
 
 
-def test_pages_agree_after_random_actions(application: dict[str, Any]) -> None:
-    """To repeat failed sequences, set ``AI_SDK_SEEDS`` to their numbers, separated by spaces."""
-    seeds = os.environ.get("AI_SDK_SEEDS", "").split() or list(range(SEQUENCE_COUNT))
-    print(run("sequences.mjs", 900, **application, seeds=seeds))
+@pytest.mark.parametrize("first_seed", range(0, SEQUENCE_COUNT, SEQUENCES_PER_TEST))
+def test_pages_agree_after_random_actions(application: dict[str, Any], first_seed: int) -> None:
+    seeds = list(range(first_seed, first_seed + SEQUENCES_PER_TEST))
+    print(run("sequences.mjs", 300, **application, seeds=seeds))
 
 
 @pytest.mark.parametrize(

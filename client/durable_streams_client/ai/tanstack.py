@@ -205,7 +205,7 @@ class ChatSessions(ChatBackend):
         except DurableStreamError as error:
             if not was_ended_by_other_client(error):
                 raise
-        self._notify_stopped(response_id)
+        self._notify_stopped(stream.path, response_id)
 
 
 async def _catch_up(stream: Stream, log: ChatLog) -> None:

@@ -99,16 +99,17 @@ def _rewind(messages: list[Message], body: Chunk) -> str:
     end = ids.index(last["id"]) + 1
     answers = [message for message in messages[end:] if message["role"] == "assistant"]
     _require_current(messages[end - 1]["role"] == "user")
-    _require_current({message["id"] for message in body["messages"]}.issuperset(_user_ids(messages[:end])))
     # The page has removed the later messages before sending, so the request does not show which of them it has seen.
     if "knownIds" in body:
         removed_ids = {*_user_ids(messages[end:]), *map(_response_id, answers)}
         _require_current(removed_ids.issubset(map(str, body["knownIds"])))
     if target_id is None:  # The page regenerates the turn that is its last one.
         _require_current(not _user_ids(messages[end:]))
-    elif body.get("trigger") != "regenerate-message":
-        _require_current(target_id == last["id"])
-        messages[end - 1] = _user_message(last)
+    else:
+        _require_current({message["id"] for message in body["messages"]}.issuperset(_user_ids(messages[:end])))
+        if body.get("trigger") != "regenerate-message":
+            _require_current(target_id == last["id"])
+            messages[end - 1] = _user_message(last)
     del messages[end:]
     return str(answers[0]["id"])
 

@@ -26,7 +26,7 @@ from durable_streams_client.ai.ui_messages import (
 )
 from durable_streams_client.ai.ui_requests import STALE_TEXT, apply_request, model_messages, validate_request
 from durable_streams_client.ai.writer import NO_STORE
-from durable_streams_client.errors import DurableStreamError, StreamNotFoundError
+from durable_streams_client.errors import DurableStreamError, ModelError, StreamNotFoundError
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, Offset, WriterLease
@@ -77,7 +77,7 @@ class UIMessageStreams(ChatBackend):
 
         Args:
             chat_id: The chat ID.
-            body: The JSON request of the AI SDK. To add a message from Python, pass ``{"messages": [USER_MESSAGE]}``.
+            body: The JSON request of the AI SDK.
             generate: A function that takes the stored messages and returns UI message chunks: mappings, pydantic models
                 or SSE text. See ``ui_message_chunks``. It continues if the page disconnects.
             tenant: The owner of the chat.
@@ -91,20 +91,42 @@ class UIMessageStreams(ChatBackend):
         Raises:
             DurableStreamError: The chat could not be read or written.
         """
-        validate_request(body)
-        chat = await self._read_chat(chat_id, tenant)
-        old_title = _title(chat.messages)
-        messages, response_id, response = await self._commit_request(chat, body)
-        sink = _UIMessageSink(response.producer(config=self._producer_config))
-        self._start_writing(response.path, response_id, lambda: generate(model_messages(messages)), sink)
-        if _title(chat.logged) != old_title:
-            await self._set_title(chat.stream, _title(chat.logged))
-        # The previous response is kept, because pages may still be reading it.
-        if (outdated_index := chat.response_ids.index(response_id) - 2) >= 0:
-            await chat.discard_response(chat.response_ids[outdated_index])
+        response, message, _ = await self._start_response(chat_id, body, generate, tenant)
         if read_url is not None:
             return _location_response(read_url, response)
-        return _sse_response(self._follow(response, messages[-1]))
+        return _sse_response(self._follow(response, message))
+
+    async def send(
+        self, chat_id: str, text: str, generate: Generate, *, tenant: str, message_id: str | None = None
+    ) -> dict[str, Any]:
+        """Add a user message from Python, such as a background job, and wait for the end of its response.
+
+        Args:
+            chat_id: The chat ID.
+            text: The text of the message.
+            generate: As for ``send_response``.
+            tenant: The owner of the chat.
+            message_id: The ID of the message. A retry with the same ID regenerates the answer. Defaults to a random ID.
+
+        Returns:
+            The assistant message. If a user has stopped the response, its ``responseStatus`` is ``stopped``.
+
+        Raises:
+            ModelError: The response failed, or a shutdown interrupted it.
+            ValueError: The chat ID is invalid, or ``message_id`` is repeated after a later message.
+            DurableStreamError: The chat could not be read or written, for example because a quota is exhausted.
+        """
+        question = {"id": message_id or uuid4().hex, "role": "user", "parts": [{"type": "text", "text": text}]}
+        response, message, writing = await self._start_response(chat_id, {"messages": [question]}, generate, tenant)
+        builder = UIMessageBuilder(message)
+        async with response.consume() as consumer:
+            builder.feed([chunk async for chunk in consumer.iter_json()], is_last=True)
+        match builder.terminal:
+            case {"type": "error"} as error:
+                raise ModelError(f"the response failed: {error.get('errorText')}")
+            case {"type": "abort"} if await asyncio.shield(writing):  # The writer itself has ended the response.
+                raise ModelError("the response was interrupted by a shutdown or by its source")
+        return repair_surrogates(builder.message)
 
     @route
     async def history_response(self, chat_id: str, *, tenant: str) -> Response:
@@ -248,7 +270,24 @@ class UIMessageStreams(ChatBackend):
 
     async def _stop(self, chat: UIChatLog, response_id: str) -> None:
         await chat.stop_response(response_id)
-        self._notify_stopped(response_id)
+        self._notify_stopped(chat.response(response_id).path, response_id)
+
+    async def _start_response(
+        self, chat_id: str, body: Any, generate: Generate, tenant: str
+    ) -> tuple[Stream, Message, "asyncio.Task[Offset]"]:
+        """Store a request. Return the response's stream, the message that it extends, and the task that writes it."""
+        validate_request(body)
+        chat = await self._read_chat(chat_id, tenant)
+        old_title = _title(chat.messages)
+        messages, response_id, response = await self._commit_request(chat, body)
+        sink = _UIMessageSink(response.producer(config=self._producer_config))
+        writing = self._start_writing(response.path, response_id, lambda: generate(model_messages(messages)), sink)
+        if _title(chat.logged) != old_title:
+            await self._set_title(chat.stream, _title(chat.logged))
+        # The previous response is kept, because pages may still be reading it.
+        if (outdated_index := chat.response_ids.index(response_id) - 2) >= 0:
+            await chat.discard_response(chat.response_ids[outdated_index])
+        return response, messages[-1], writing
 
     async def _commit_request(self, chat: UIChatLog, body: Chunk) -> tuple[list[Message], str, Stream]:
         """Append a request to the log. Return the new messages, and the ID and the stream of the response."""

@@ -85,8 +85,8 @@ class ResponseWriter:
         self._lease_duration_s = lease_duration_s
         self._format_error = format_error
         self._tasks: set[asyncio.Task[Offset]] = set()
-        self._stop_events: dict[str, asyncio.Event] = {}
-        """An event for each response in flight, by response ID. It is set when this process stops the response."""
+        self._stop_events: dict[tuple[str, str], asyncio.Event] = {}
+        """An event for each response in flight, by path and ID. It is set when this process stops the response."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -116,20 +116,20 @@ class ResponseWriter:
 
         def on_done(task: "asyncio.Task[Offset]") -> None:
             self._tasks.discard(task)
-            del self._stop_events[response_id]
+            del self._stop_events[path, response_id]
             sink.producer.abort()  # If the lease is still held, it now expires and ends the response.
             if not task.cancelled() and (error := task.exception()) is not None:
                 log.error("failed to store model response", exc_info=error, extra={"fields": {"stream": path}})
 
-        stopped = self._stop_events[response_id] = asyncio.Event()
+        stopped = self._stop_events[path, response_id] = asyncio.Event()
         task = asyncio.create_task(self._write(path, open_source, sink, stopped), name=f"response {path}")
         self._tasks.add(task)
         task.add_done_callback(on_done)
         return task
 
-    def _notify_stopped(self, response_id: str) -> None:
+    def _notify_stopped(self, path: str, response_id: str) -> None:
         """Close the source of a response that was stopped in its stream, if this process writes the response."""
-        if stopped := self._stop_events.get(response_id):
+        if stopped := self._stop_events.get((path, response_id)):
             stopped.set()
 
     async def _write(self, path: str, open_source: OpenSource, sink: ResponseSink, stopped: asyncio.Event) -> Offset:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client import Client, OutcomeUnknownError, OverloadedError, Stream
+from durable_streams_client import Client, ModelError, OutcomeUnknownError, OverloadedError, Stream
 from durable_streams_client.ai import UIMessageStreams, tenant_prefix, vercel
 from durable_streams_client.ai.chunks import SseParser
 from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
@@ -261,6 +261,43 @@ async def test_changes_route_reports_next_response(server: Server) -> None:
         waiting = chat.helper.changes_response(chat.id, await chat.newest("responseId"), tenant=chat.tenant)
         change, _ = await asyncio.gather(waiting, chat.complete([user("b")]))
         assert json.loads(change.body) == {"responseId": await chat.newest("responseId")}
+
+
+async def test_other_tenant_cannot_stop_response(server: Server) -> None:
+    async with open_chat(server) as chat:
+        sent = await chat.send([user("a")], source := FakeResponse())
+        await chat.helper.stop_response(chat.id, await chat.newest("responseId"), tenant="other")
+        source.emit(None)
+        assert (await read_events(sent))[-1] == {"type": "finish"}
+
+
+async def test_job_sees_failure_and_retries_without_duplicate(server: Server) -> None:
+    async with open_chat(server) as chat:
+        await chat.complete([user("a")], *say("A"))
+        source = FakeResponse()
+        source.emit(RuntimeError("no model"), *say("B"), None)
+        with pytest.raises(ModelError):
+            await chat.helper.send(chat.id, "b", lambda _: source, tenant=chat.tenant, message_id="job")
+        answer = await chat.helper.send(chat.id, "b", lambda _: source, tenant=chat.tenant, message_id="job")
+        assert (await chat.texts(), (await chat.messages())[-1]) == (list("aAbB"), answer)
+
+
+async def test_job_distinguishes_stop_from_shutdown(server: Server) -> None:
+    started = asyncio.Semaphore(0)
+
+    def generate(_messages: list[Any]) -> FakeResponse:
+        started.release()
+        return FakeResponse()
+
+    async with chat_client(server) as (client, tenant):
+        async with UIMessageStreams(client, drain_timeout_s=0) as helper:
+            jobs = []
+            for text in ("stopped by the next message", "stopped by the shutdown"):
+                jobs.append(asyncio.create_task(helper.send("chat", text, generate, tenant=tenant)))
+                await started.acquire()
+        assert (await jobs[0])["metadata"]["responseStatus"] == "stopped"
+        with pytest.raises(ModelError, match="shutdown"):
+            await jobs[1]
 
 
 async def test_shutdown_stops_response(server: Server) -> None:

@@ -49,7 +49,7 @@ async def play(items: list[Any], ending: str) -> AsyncIterator[Any]:
 
 
 def question_of(messages: list[Any]) -> str:
-    return next(message for message in reversed(messages) if message["role"] == "user")["parts"][0]["text"]
+    return next((message["parts"][0]["text"] for message in reversed(messages) if message["role"] == "user"), "")
 
 
 def plan(messages: list[Any]) -> tuple[str, str, list[str]]:

@@ -69,7 +69,7 @@ class Sequence {
       count(`${status} for ${last.role} messages`)
       // A stock page learns of another tab's change, or recovers from a broken connection, only when it reloads.
       for (const other of this.tabs) other.isStale ||= other !== page && status === 200
-      page.isStale ||= status !== 200 || textOf(questions(messages).at(-1)).includes("dies")
+      page.isStale ||= status !== 200 || textOf(questions(messages).at(-1))?.includes("dies")
       if (last.role === "user") page.reportStatus(status)
     }
     if (this.mode === "stock") page.resumed = (await page.load()).chat.resumeStream().then(() => delete page.resumed)
