@@ -147,6 +147,9 @@ nightly-console: node $(VENV)/.nightly ## The web console in Chromium, against t
 	@$(REQUIRE) chromium=chromium
 	$(NIGHTLY)
 
+nightly-model: dev .cache/model/.installed ## The AI helpers, the proxy and stop against llama.cpp with a small model; needs micromamba
+	$(NIGHTLY)
+
 nightly-postgres: dev ## Postgres Sync against a real PostgreSQL: hard cases, and faults during pgbench
 	@$(REQUIRE) $(POSTGRES)
 	$(NIGHTLY)
@@ -331,6 +334,10 @@ helm-binaries: dev
 	@sh $< $(@D)
 	@touch $@
 
+.cache/model/.installed: tests/e2e/model/install.sh tests/e2e/model/convert.py | $(VENV)/.model
+	@sh $< $(@D) $(BIN)/python
+	@touch $@
+
 recreate-venv:
 
 # The server is installed with pip, so that `make serve` honours the user's pip configuration.
@@ -355,7 +362,7 @@ $(VENV)/.dev: $(VENV)/.serve
 	@$(UV_INSTALL) --compile-bytecode --group dev --editable '.[all]'
 	@touch $@
 
-$(VENV)/.nightly $(VENV)/.bench $(VENV)/.docs: $(VENV)/.%: $(VENV)/.dev
+$(VENV)/.nightly $(VENV)/.bench $(VENV)/.docs $(VENV)/.model: $(VENV)/.%: $(VENV)/.dev
 	@echo "$(VENV): installing the $* dependencies"
 	@$(UV_INSTALL) --group $*
 	@touch $@

@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterable
 
 PREFIX = b"upstream-header-"
+REQUEST_NAME = b"durable-request"
+"""The request header with which a client names a request, so that the proxy sends it only once."""
 
 _SERVER_HEADERS = re.compile(
     rb"""

@@ -29,7 +29,6 @@ CONSTRUCTED_BY_USERS = (
     admin.Admin,
     ai.ChatSessions,
     ai.DurableTransport,
-    ai.FileResumeStore,
     ai.ReadProxy,
     ai.UIMessageStreams,
     state.Collection,

@@ -13,7 +13,7 @@ Requires the ``[ai]`` extra.
 
 from durable_streams_client.ai.ag_ui_input import ag_ui_run_input
 from durable_streams_client.ai.chats import ChatSummary
-from durable_streams_client.ai.httpx_transport import DurableTransport, FileResumeStore, ResumeStore
+from durable_streams_client.ai.httpx_transport import DurableTransport
 from durable_streams_client.ai.paths import tenant_prefix
 from durable_streams_client.ai.providers import ToolLoop, ag_ui_events, chat_completions_prompt, ui_message_chunks
 from durable_streams_client.ai.read_proxy import ReadProxy
@@ -24,9 +24,7 @@ __all__ = [
     "ChatSessions",
     "ChatSummary",
     "DurableTransport",
-    "FileResumeStore",
     "ReadProxy",
-    "ResumeStore",
     "ToolLoop",
     "UIMessageStreams",
     "ag_ui_events",

@@ -1,13 +1,16 @@
 """A transport for httpx and httpx2 that sends requests through the durable proxy of a node or gateway."""
 
 import asyncio
+import contextlib
 import importlib
+import logging
 from collections.abc import AsyncIterator
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from functools import partial
+from typing import TYPE_CHECKING, Any, Self
+from uuid import uuid4
 
-from durable_streams_common.fsync import replace_file
-from durable_streams_proto.proxy_headers import restore_headers
+from durable_streams_client.ai.remote_calls import REMOTE_CALLS, RemoteCall
+from durable_streams_proto.proxy_headers import REQUEST_NAME, restore_headers
 
 if TYPE_CHECKING:
     import httpx
@@ -19,103 +22,23 @@ if TYPE_CHECKING:
 else:
     _Transport = object  # Each library rejects the other's objects, so neither can be the base class at run time.
 
-REQUEST_NAME_HEADER = "durable-request"
+log = logging.getLogger(__name__)
+
+REQUEST_NAME_HEADER = REQUEST_NAME.decode()
+ABORT_TIMEOUT_S = 10.0
+"""The time for which an abort is retried."""
 READ_TIMEOUT_S = 90.0
 """The timeout for reading a recorded response. It exceeds the server's long-poll timeout."""
 RESPONSE_TIMEOUT_S = 630.0
 """The default wait for response headers. It slightly exceeds the proxy's own upstream timeout."""
 RETRY_DELAY_S = 0.5
-"""The delay before a failed read is retried."""
+"""The delay before a failed read or abort is retried."""
+REQUEST_ABORTED = 410
 TOO_MANY_REQUESTS = 429
-GONE_STATUSES = (401, 403, 404, 410)
-"""Statuses that mean that a response's signed URL is no longer valid, or that the response was deleted."""
 MAX_READ_FAILURES = 60
 """The number of consecutive failed reads after which the response is abandoned."""
 
-_UNSENT_HEADERS = (b"host", b"content-length", b"transfer-encoding", REQUEST_NAME_HEADER.encode())
-
-
-class ResumeStore(Protocol):
-    """Storage for the URLs of recorded responses, keyed by the ``Durable-Request`` header."""
-
-    async def load(self, name: str) -> str | None:
-        """Look up the response URL of an earlier request.
-
-        Args:
-            name: The request's ``Durable-Request`` header.
-
-        Returns:
-            The saved URL, or None if there is none.
-        """
-        ...
-
-    async def save(self, name: str, url: str) -> None:
-        """Save a response URL. Keep it for as long as the proxy retains responses (one day by default).
-
-        Args:
-            name: The request's ``Durable-Request`` header.
-            url: The signed URL of the recorded response.
-        """
-        ...
-
-
-class FileResumeStore:
-    """A ``ResumeStore`` that keeps one file per request, so that it survives restarts."""
-
-    def __init__(self, directory: str | Path) -> None:
-        """Create a store without accessing the file system.
-
-        Args:
-            directory: An existing directory for the files. They are never deleted automatically.
-        """
-        self._directory = Path(directory)
-
-    async def load(self, name: str) -> str | None:
-        """Look up the response URL of an earlier request.
-
-        Args:
-            name: The request's ``Durable-Request`` header.
-
-        Returns:
-            The saved URL, or None if there is none.
-
-        Raises:
-            OSError: The file exists but cannot be read.
-        """
-        try:
-            return await asyncio.to_thread(self._path_for(name).read_text)
-        except FileNotFoundError:
-            return None
-
-    async def save(self, name: str, url: str) -> None:
-        """Save a response URL, atomically replacing any earlier one with the same name.
-
-        Args:
-            name: The request's ``Durable-Request`` header.
-            url: The signed URL of the recorded response.
-
-        Raises:
-            OSError: The file cannot be written.
-        """
-        await asyncio.to_thread(replace_file, self._path_for(name), url.encode())
-
-    def _path_for(self, name: str) -> Path:
-        return self._directory / f"{name.encode().hex()}.url"
-
-
-class MemoryResumeStore:
-    """A ``ResumeStore`` that keeps URLs in memory."""
-
-    def __init__(self) -> None:
-        self._urls: dict[str, str] = {}
-
-    async def load(self, name: str) -> str | None:
-        """Return the saved URL, or None if there is none."""
-        return self._urls.get(name)
-
-    async def save(self, name: str, url: str) -> None:
-        """Save a response URL, replacing any earlier one with the same name."""
-        self._urls[name] = url
+_UNSENT_HEADERS = (b"host", b"content-length", b"transfer-encoding")
 
 
 class DurableTransport(_Transport):
@@ -130,6 +53,9 @@ class DurableTransport(_Transport):
     If a request has a ``Durable-Request`` header, a later request with the same value (after a restart, for example)
     receives the recorded response, and the model is not called again.
 
+    If a request is sent while ``UIMessageStreams`` or ``ChatSessions`` generates a response, stopping that response
+    aborts the request. A shutdown aborts it only if it has no name.
+
     The OpenAI and Anthropic packages have moved from httpx to httpx2, and neither library accepts the other's objects.
     This transport works with both.
     """
@@ -139,21 +65,18 @@ class DurableTransport(_Transport):
         proxy_url: str,
         secret: str,
         *,
-        store: ResumeStore | None = None,
         transport: "httpx.AsyncBaseTransport | httpx2.AsyncBaseTransport | None" = None,
     ) -> None:
         """Configure the transport. Connections are opened on first use.
 
         Args:
             proxy_url: The URL of the proxy, ``http://HOST:PORT/v1/proxy``.
-            secret: One of the values of the server's ``proxy.secret`` setting.
-            store: The storage for the response URLs of named requests. Defaults to an in-memory store.
+            secret: One of the values of the server's ``proxy.secret`` setting, or a token with the ``proxy`` scope.
             transport: The transport for connections to the proxy, from the same library as the client that uses this
                 transport. Defaults to that library's standard transport.
         """
         self._proxy_url = proxy_url
         self._secret = secret
-        self._store = store or MemoryResumeStore()
         self._transport = transport
         self._client: Any = None
 
@@ -177,36 +100,72 @@ class DurableTransport(_Transport):
             ended prematurely.
 
         Raises:
-            httpx.TransportError: The proxy is unreachable, or it could not report whether a named request already has a
-                response. An httpx2 client raises the httpx2 equivalent.
+            httpx.TransportError: The proxy is unreachable. An httpx2 client raises the httpx2 equivalent.
         """
         http = importlib.import_module(type(request).__module__.partition(".")[0])
         if self._client is None:
-            self._client = http.AsyncClient(
-                transport=self._transport,
-                timeout=http.Timeout(10.0, read=READ_TIMEOUT_S),
-                limits=http.Limits(max_connections=None, max_keepalive_connections=100),
-            )
-        name = request.headers.get(REQUEST_NAME_HEADER)
-        url = await self._store.load(name) if name else None
-        if url is not None and (head := await self._find_recording(http, url)) is not None:
-            return self._build_response(http, url, head, request)
-        response = await self._client.send(await self._build_proxy_request(http, request))
+            self._client = self._create_client(http)
+        response = await self._send(http, await self._build_proxy_request(http, request))
         if response.status_code != 201:
             # Return the upstream server's error, or the proxy's own if there was no upstream response.
             status = int(response.headers.get("upstream-status", response.status_code))
             headers = http.Headers(restore_headers(response.headers.raw))
             headers.setdefault("content-type", response.headers.get("content-type", "text/plain"))
             return http.Response(status, headers=headers, stream=http.ByteStream(response.content), request=request)
-        url = str(response.url.join(response.headers["location"]))
-        if name:
-            await self._store.save(name, url)
-        return self._build_response(http, url, response, request)
+        return self._build_response(http, response, request)
 
     async def aclose(self) -> None:
         """Close all connections to the proxy."""
         if self._client is not None:
             await self._client.aclose()
+
+    def _create_client(self, http: Any) -> Any:
+        return http.AsyncClient(
+            transport=self._transport,
+            timeout=http.Timeout(10.0, read=READ_TIMEOUT_S),
+            limits=http.Limits(max_connections=None, max_keepalive_connections=100),
+        )
+
+    async def _send(self, http: Any, request: Any) -> Any:
+        """Send a request to the proxy, and let a stop of the current response abort it."""
+        if (calls := REMOTE_CALLS.get()) is None:
+            return await self._client.send(request)
+        given_name = request.headers.get(REQUEST_NAME_HEADER)
+        # Until the response starts, only a name can identify the request.
+        name = request.headers[REQUEST_NAME_HEADER] = given_name or uuid4().hex
+        sending = asyncio.create_task(self._client.send(request))
+        sending.add_done_callback(_status_of)  # Retrieves the exception, even if the caller was cancelled.
+        calls.append(RemoteCall(partial(self._abort, http, name, sending), is_resumable=bool(given_name)))
+        return await asyncio.shield(sending)
+
+    async def _abort(self, http: Any, name: str, sending: asyncio.Task[Any]) -> None:
+        """Abort a request. An abort can overtake it, so repeat the abort until the proxy has answered the request."""
+        try:
+            async with asyncio.timeout(ABORT_TIMEOUT_S):
+                while not sending.done():
+                    await self._try_abort(http, self._proxy_url, name)
+                    await asyncio.wait([sending], timeout=RETRY_DELAY_S)
+                status = _status_of(sending)
+                # Prefer the signed URL, which cannot refer to a later request with the same name.
+                url = _recording_url(sending.result()) if status == 201 else self._proxy_url
+                while status != REQUEST_ABORTED and not await self._try_abort(http, url, name):  # noqa: ASYNC110
+                    await asyncio.sleep(RETRY_DELAY_S)
+        except TimeoutError:
+            log.warning("failed to abort proxied request", extra={"fields": {"request": name}})
+        finally:
+            sending.cancel()
+
+    async def _try_abort(self, http: Any, url: str, name: str) -> bool:
+        """Send one abort, and return whether the proxy has accepted it."""
+        headers = {b"authorization": f"Bearer {self._secret}".encode(), REQUEST_NAME: name.encode()}
+        # A model client that lives only as long as the response has already closed this transport.
+        connection = self._create_client(http) if self._client.is_closed else contextlib.nullcontext(self._client)
+        try:
+            async with connection as client:
+                response = await client.patch(http.URL(url).copy_merge_params({"action": "abort"}), headers=headers)
+        except http.HTTPError:
+            return False
+        return bool(response.is_success)
 
     async def _build_proxy_request(self, http: Any, request: Any) -> Any:
         """Wrap a request for the proxy. Unlike ``AsyncClient.post``, this adds no default headers."""
@@ -227,25 +186,9 @@ class DurableTransport(_Transport):
             "POST", self._proxy_url, headers=headers, content=content, extensions={"timeout": timeout.as_dict()}
         )
 
-    async def _find_recording(self, http: Any, url: str) -> Any:
-        """Return the proxy's response to an empty read of a recording, or None if it is gone or ended prematurely.
-
-        Raises:
-            httpx.TransportError: The state of the response is unknown. The request must not be repeated in this case,
-                because the model provider would charge for it again.
-        """
-        head = await self._client.get(http.URL(url).copy_merge_params({"offset": "now"}))
-        if head.status_code == 200:
-            outcome = head.headers.get("upstream-outcome")
-            is_usable = "stream-closed" not in head.headers or outcome in (None, "complete")
-            return head if is_usable else None
-        if head.status_code in GONE_STATUSES:
-            return None
-        raise http.ReadError(f"cannot check for a recorded response: the proxy returned HTTP {head.status_code}")
-
-    def _build_response(self, http: Any, url: str, head: Any, request: Any) -> Any:
+    def _build_response(self, http: Any, head: Any, request: Any) -> Any:
         """Rebuild the upstream response from ``head``, a response of the proxy that describes the recording."""
-        status = int(head.headers["upstream-status"])
+        url, status = _recording_url(head), int(head.headers["upstream-status"])
         response = http.Response(status, content=self._stream_body(http, url), request=request)
         # Passing the headers to the constructor would add Transfer-Encoding to them.
         response.headers = http.Headers(restore_headers(head.headers.raw))
@@ -279,3 +222,13 @@ class DurableTransport(_Transport):
                 return
             if "stream-up-to-date" in response.headers:
                 mode = {"live": "long-poll"}
+
+
+def _recording_url(created: Any) -> str:
+    return str(created.url.join(created.headers["location"]))
+
+
+def _status_of(sending: asyncio.Task[Any]) -> int | None:
+    """Return the status with which the proxy has answered a request, or None if it has not."""
+    has_response = sending.done() and not sending.cancelled() and sending.exception() is None
+    return sending.result().status_code if has_response else None

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any, Protocol, Self, cast
 
 from durable_streams_client.ai.chunks import Chunk, iter_chunks
+from durable_streams_client.ai.remote_calls import REMOTE_CALLS, RemoteCall
 from durable_streams_client.errors import (
     DurableStreamError,
     LeaseExpiredError,
@@ -84,6 +85,7 @@ class ResponseWriter:
         self._drain_timeout_s = drain_timeout_s
         self._lease_duration_s = lease_duration_s
         self._format_error = format_error
+        self._is_shutting_down = False
         self._tasks: set[asyncio.Task[Offset]] = set()
         self._stop_events: dict[tuple[str, str], asyncio.Event] = {}
         """An event for each response in flight, by path and ID. It is set when this process stops the response."""
@@ -94,6 +96,7 @@ class ResponseWriter:
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._is_shutting_down = True
         # The first cancellation stops a response. The second abandons it to its lease, if the cluster is unreachable.
         for timeout_s in (self._drain_timeout_s, self._lease_duration_s):
             if self._tasks:
@@ -122,7 +125,7 @@ class ResponseWriter:
                 log.error("failed to store model response", exc_info=error, extra={"fields": {"stream": path}})
 
         stopped = self._stop_events[path, response_id] = asyncio.Event()
-        task = asyncio.create_task(self._write(path, open_source, sink, stopped), name=f"response {path}")
+        task = asyncio.create_task(self._run(path, open_source, sink, stopped), name=f"response {path}")
         self._tasks.add(task)
         task.add_done_callback(on_done)
         return task
@@ -131,6 +134,17 @@ class ResponseWriter:
         """Close the source of a response that was stopped in its stream, if this process writes the response."""
         if stopped := self._stop_events.get((path, response_id)):
             stopped.set()
+
+    async def _run(self, path: str, open_source: OpenSource, sink: ResponseSink, stopped: asyncio.Event) -> Offset:
+        """Write a response. If it ends early, abort the model calls that the durable proxy would continue."""
+        calls: list[RemoteCall] = []
+        REMOTE_CALLS.set(calls)
+        offset = await self._write(path, open_source, sink, stopped)
+        if not offset:
+            await asyncio.gather(*(call.abort() for call in calls))
+        elif self._is_shutting_down:
+            await asyncio.gather(*(call.abort() for call in calls if not call.is_resumable))
+        return offset
 
     async def _write(self, path: str, open_source: OpenSource, sink: ResponseSink, stopped: asyncio.Event) -> Offset:
         copying = asyncio.create_task(_copy(open_source, sink))

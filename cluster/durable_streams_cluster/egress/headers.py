@@ -18,7 +18,9 @@ _CREDENTIALS = frozenset((b"authorization", b"authentication-info", b"api-key", 
 """Credentials that an upstream server may echo. They must not reach the readers of a recording."""
 _REPLACED = frozenset((b"host", b"accept-encoding", b"content-length", b"expect"))
 """Headers that the HTTP client handles itself. Bodies are stored uncompressed, so that every reader can decode them."""
-_PROXY_API_HEADERS = frozenset((b"authorization", b"upstream-url", b"upstream-method", b"upstream-authorization"))
+_PROXY_API_HEADERS = frozenset(
+    (b"authorization", b"upstream-url", b"upstream-method", b"upstream-authorization", b"durable-request")
+)
 
 _NAME = re.compile(rb"[-!#$%&'*+.^_`|~0-9a-z]+")
 _CONTROL_CHARACTER = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")

@@ -44,6 +44,7 @@ SINGLE_VALUED = frozenset(
         b"producer-seq",
         b"upstream-authorization",
         b"upstream-method",
+        b"durable-request",
     }
 )
 """Headers that would be ambiguous if they were repeated."""

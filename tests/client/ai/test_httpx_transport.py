@@ -1,9 +1,9 @@
 """``DurableTransport`` with httpx and httpx2, against the proxy of a real node."""
 
+import asyncio
 import gzip
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -11,7 +11,9 @@ import httpx
 import httpx2
 import pytest
 
-from durable_streams_client.ai import DurableTransport, FileResumeStore, httpx_transport
+from durable_streams_client import Client
+from durable_streams_client.ai import ChatSessions, DurableTransport, httpx_transport
+from tests.support.chats import send, stop
 from tests.support.fake_llm import FakeLlm, expected_body, raw_response, running_llm
 from tests.support.server_process import LOOPBACK, Server, running
 
@@ -48,8 +50,14 @@ def http(request: pytest.FixtureRequest) -> ModuleType:
     return library
 
 
-def make_client(http: ModuleType, server: Server, store: FileResumeStore | None = None, inner: Any = None) -> Any:
-    proxy = DurableTransport(f"{server.url}/v1/proxy", SECRET, store=store, transport=inner)
+@pytest.fixture
+def name(request: pytest.FixtureRequest) -> str:
+    """Return a request name that no other test uses."""
+    return str(request.node.name)
+
+
+def make_client(http: ModuleType, server: Server, inner: Any = None) -> Any:
+    proxy = DurableTransport(f"{server.url}/v1/proxy", SECRET, transport=inner)
     return http.AsyncClient(transport=proxy)
 
 
@@ -75,13 +83,13 @@ REMOVED_HEADERS = [("set-cookie", "a=b"), ("connection", "x-hop"), ("x-hop", "1"
     ("status", "body"), [(202, b"ok"), (204, b""), (304, b""), (429, b"x" * 100_000)], ids=["202", "204", "304", "429"]
 )
 async def test_returns_upstream_response_also_after_restart(
-    server: Server, http: ModuleType, tmp_path: Path, status: int, body: bytes
+    server: Server, http: ModuleType, name: str, status: int, body: bytes
 ) -> None:
     async with fast_llm() as upstream:
         upstream.raw_responses = [raw_response(status, UPSTREAM_HEADERS + REMOVED_HEADERS, body)] * 2
         for _ in range(2):
-            async with make_client(http, server, FileResumeStore(tmp_path)) as client:
-                response = await client.post(upstream.url, headers={"durable-request": "1"})
+            async with make_client(http, server) as client:
+                response = await client.post(upstream.url, headers={"durable-request": name})
             assert (response.status_code, response.content) == (status, body)
             headers = [header for header in response.headers.multi_items() if header[0] != "durable-location"]
             assert headers == [*UPSTREAM_HEADERS, ("content-length", str(len(body)))]
@@ -97,12 +105,12 @@ async def test_decodes_compressed_response(server: Server, http: ModuleType, sta
             assert (await client.get(upstream.url)).content == b"ok"
 
 
-async def test_sends_only_end_to_end_headers_of_request(server: Server, http: ModuleType) -> None:
+async def test_sends_only_end_to_end_headers_of_request(server: Server, http: ModuleType, name: str) -> None:
     async def body() -> AsyncIterator[bytes]:
         yield b"{}"
 
     async with fast_llm() as upstream:
-        headers = {"x-api-key": "sk", "cookie": "a=b", "connection": "x-hop", "x-hop": "1", "durable-request": "1"}
+        headers = {"x-api-key": "sk", "cookie": "a=b", "connection": "x-hop", "x-hop": "1", "durable-request": name}
         async with make_client(http, server) as client:
             response = await client.send(http.Request("POST", f"{upstream.url}/1", headers=headers, content=body()))
         assert response.content == expected_body(1)
@@ -133,39 +141,22 @@ async def test_uses_read_timeout_of_request(http: ModuleType) -> None:
     assert read_timeouts == [3600]
 
 
-async def test_sends_named_request_only_once(server: Server, http: ModuleType, tmp_path: Path) -> None:
+async def test_sends_named_request_only_once(server: Server, http: ModuleType, name: str) -> None:
     async with fast_llm() as upstream:
         for _ in range(2):  # The second iteration simulates a restart.
-            async with make_client(http, server, FileResumeStore(tmp_path)) as client:
-                response = await client.post(f"{upstream.url}/20/chat", json={}, headers={"durable-request": "chat/1"})
+            async with make_client(http, server) as client:
+                response = await client.post(f"{upstream.url}/20/chat", json={}, headers={"durable-request": name})
                 assert response.content == expected_body(20)
         assert upstream.request_count == 1
 
 
-async def test_repeats_named_request_after_incomplete_response(
-    server: Server, http: ModuleType, tmp_path: Path
-) -> None:
+async def test_repeats_named_request_after_incomplete_response(server: Server, http: ModuleType, name: str) -> None:
     async with fast_llm() as upstream:
-        async with make_client(http, server, FileResumeStore(tmp_path)) as client:
+        async with make_client(http, server) as client:
             for _ in range(2):
                 with pytest.raises(http.RemoteProtocolError):
-                    await client.post(f"{upstream.url}/20/broken", json={}, headers={"durable-request": "chat/1"})
+                    await client.post(f"{upstream.url}/20/broken", json={}, headers={"durable-request": name})
         assert upstream.request_count == 2
-
-
-async def test_does_not_repeat_request_when_lookup_fails(server: Server, http: ModuleType, tmp_path: Path) -> None:
-    class FailingReads(http.AsyncHTTPTransport):  # type: ignore[misc, name-defined]
-        async def handle_async_request(self, request: Any) -> Any:
-            return http.Response(502) if request.method == "GET" else await super().handle_async_request(request)
-
-    async with fast_llm() as upstream:
-        request_options = {"headers": {"durable-request": "chat/1"}, "json": {}}
-        async with make_client(http, server, FileResumeStore(tmp_path)) as client:
-            await client.post(f"{upstream.url}/20/chat", **request_options)
-        async with make_client(http, server, FileResumeStore(tmp_path), FailingReads()) as client:
-            with pytest.raises(http.ReadError, match="proxy returned HTTP 502"):
-                await client.post(f"{upstream.url}/20/chat", **request_options)
-        assert upstream.request_count == 1
 
 
 def flaky_transport(http: ModuleType, reads: list[str]) -> Any:
@@ -197,3 +188,57 @@ async def test_raises_for_incomplete_response(server: Server, http: ModuleType) 
     async with fast_llm() as upstream, make_client(http, server) as client:
         with pytest.raises(http.RemoteProtocolError, match="incomplete: error"):
             await client.post(f"{upstream.url}/20/broken", json={})
+
+
+@pytest.mark.parametrize(
+    ("event", "is_named", "outcome"),
+    [("stop", True, "aborted"), ("shutdown", False, "aborted"), ("shutdown", True, None)],
+)
+async def test_end_of_response_aborts_request(
+    server: Server, http: ModuleType, name: str, event: str, is_named: bool, outcome: str | None
+) -> None:
+    locations = asyncio.Queue[str]()
+
+    async def call_model(_: object) -> AsyncIterator[bytes]:
+        headers = {"durable-request": name} if is_named else {}
+        # This client is closed before the abort is sent.
+        async with (
+            make_client(http, server) as model,
+            model.stream("POST", f"{upstream.url}/5000", headers=headers) as response,
+        ):
+            locations.put_nowait(response.headers["durable-location"])
+            yield await response.aread()
+
+    async with running_llm() as upstream, Client(server.url) as client, httpx.AsyncClient() as reader:
+        async with ChatSessions(client, drain_timeout_s=60 if event == "stop" else 0) as chats:
+            await send(chats, name, "hi", call_model)
+            location = await locations.get()
+            if event == "stop":
+                await stop(chats, name)
+        assert (await reader.get(location)).headers.get("upstream-outcome") == outcome
+
+
+async def test_repeats_abort_that_overtakes_its_request(server: Server, name: str) -> None:
+    sent, overtaken, statuses = asyncio.Event(), asyncio.Event(), list[int]()
+
+    class DelayingTransport(httpx.AsyncHTTPTransport):
+        async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+            if request.method == "POST":
+                sent.set()
+                await overtaken.wait()
+            response = await super().handle_async_request(request)
+            statuses.append(response.status_code)
+            overtaken.set()
+            return response
+
+    async with (
+        running_llm() as upstream,
+        Client(server.url) as client,
+        make_client(httpx, server, DelayingTransport()) as model,
+        ChatSessions(client) as chats,
+    ):
+        upstream.raw_responses = [b""]  # The headers never arrive.
+        await send(chats, name, "hi", lambda _: model.post(upstream.url))
+        await sent.wait()
+        await stop(chats, name)
+    assert set(statuses) == {204, 410}

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import grpc
 import pytest
@@ -218,6 +219,9 @@ HTTP: Mapping[str, Row] = {
     "yjs.awareness.head": Row(http(f"HEAD {DOCUMENT}?awareness=default"), "read", setup=document),
     "yjs.awareness.delete": Row(http(f"DELETE {DOCUMENT}?awareness=default"), "delete", setup=document),
     "proxy.create": Row(proxied, "proxy", CREATES),
+    "proxy.create named": Row(
+        lambda t: t.proxy("POST /v1/proxy", {**t.upstream_headers, "durable-request": uuid4().hex}), "proxy", CREATES
+    ),
     "proxy.passthrough": Row(
         lambda t: t.proxy("POST /x/echo/", {"proxy-authorization": t.bearer()}), "proxy", (*CREATES, LIVE_READS)
     ),
@@ -226,6 +230,9 @@ HTTP: Mapping[str, Row] = {
     "proxy.delete": Row(unsigned("DELETE"), "proxy", setup=proxied),
     "proxy.read_signed": Row(signed("GET"), "proxy", setup=proxied),
     "proxy.read_signed sse": Row(signed("GET", "&offset=-1&live=sse"), "proxy", [LIVE_READS], proxied),
+    "proxy.abort_named": Row(
+        lambda t: t.http("PATCH /v1/proxy?action=abort", headers={"durable-request": "a"}), "proxy"
+    ),
     "proxy.abort": Row(signed("PATCH", "&action=abort"), "proxy", setup=proxied),
     "subscription.create": Row(subscription, f"{SUBSCRIBE} append", [BYTE_RATE, STREAM_QUOTA, BYTE_QUOTA], json_stream),
     "subscription.list": Row(http("GET /v1/stream/__ds/subscriptions"), "subscribe"),

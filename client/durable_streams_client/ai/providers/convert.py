@@ -26,7 +26,7 @@ _SNAPSHOT_FIELDS = {"snapshot", "parsed", "parsed_arguments"}
 """The fields in which stream helpers repeat the response so far. Copying them would take quadratic time."""
 
 
-def ui_message_chunks(source: ResponseSource | ToolLoop, message_id: str | None = None) -> AsyncIterator[Chunk]:
+def ui_message_chunks(source: ResponseSource | ToolLoop) -> AsyncIterator[Chunk]:
     """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``UIMessageStreams``.
 
     Args:
@@ -34,7 +34,6 @@ def ui_message_chunks(source: ResponseSource | ToolLoop, message_id: str | None 
             the OpenAI or Anthropic client, mappings, or SSE text. Unknown and malformed events are skipped. Pass the
             result of ``create(stream=True)`` without awaiting it, so that a stop works before the first token. The
             stream is closed afterwards. For several model calls, pass a ``ToolLoop``.
-        message_id: The ID of the assistant message. Defaults to a random ID.
 
     Returns:
         The chunks of one message, from ``start`` to ``finish``.
@@ -42,7 +41,7 @@ def ui_message_chunks(source: ResponseSource | ToolLoop, message_id: str | None 
     Raises:
         ModelError: During iteration, if the provider reports an error or its stream is truncated.
     """
-    return _convert(source, UIMessageEncoder(message_id or uuid4().hex))
+    return _convert(source, UIMessageEncoder())
 
 
 def ag_ui_events(source: ResponseSource | ToolLoop, thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:

@@ -11,12 +11,9 @@ from durable_streams_client.ai.providers.events import Event, Signature, ToolCal
 class UIMessageEncoder:
     """An ``events.Encoder`` that writes a response as one message, with one step per model call."""
 
-    def __init__(self, message_id: str) -> None:
-        self._message_id = message_id
-
     def start(self) -> Iterator[Chunk]:
         """Yield the chunks that start the message."""
-        yield {"type": "start", "messageId": self._message_id}
+        yield {"type": "start"}
         yield {"type": "start-step"}
 
     def encode(self, event: Event) -> Iterator[Chunk]:

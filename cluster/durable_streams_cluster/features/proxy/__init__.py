@@ -10,6 +10,7 @@ cluster closes it if the recording process dies.
 - ``relay``: the upstream headers and unrecorded bodies that both send.
 - ``errors``: the proxy's own error responses.
 - ``manager``: the responses in flight.
+- ``claims``: keeps a named request from being sent twice, and aborts it by its name.
 - ``recorder``: appends one body, exactly once, and renews its lease.
 - ``metadata``: the two streams of a response, and the rules for its outcome.
 - ``upstream``: sends upstream requests, and records their outcomes and latency.

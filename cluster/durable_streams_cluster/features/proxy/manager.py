@@ -17,8 +17,10 @@ from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.allowlist import Target
 from durable_streams_cluster.egress.client import UpstreamResponse
 from durable_streams_cluster.egress.headers import RawHeaders
+from durable_streams_cluster.features.proxy.claims import NameClaim
 from durable_streams_cluster.features.proxy.metadata import (
     CreateRejectedError,
+    Recording,
     ResponseMetadataStore,
     ResponseOutcome,
     StartRecord,
@@ -33,6 +35,8 @@ log = logging.getLogger(__name__)
 
 FINAL_FLUSH_S = 1.0
 """The time reserved at the end of shutdown for storing data that was already received."""
+CLAIM_MARGIN_S = 660
+"""The time by which a claim outlives ``proxy.ttl``. Its recording can start up to one upstream timeout later."""
 QUOTA_PROBE_TTL_MS = 60_000
 """The lifetime of a quota probe whose deletion fails."""
 QUOTA_PROBE_HEADERS = [("x", "x" * 2048)]
@@ -64,11 +68,24 @@ class ResponseManager:
         self._pending_requests = 0
         self._permits_by_owner = Counter[str | None]()
         """The number of pending requests and recorders of each owner."""
+        self._permit_released = asyncio.Event()
         self._draining = False
         self.metadata = ResponseMetadataStore(streams)
 
     def _new_id(self) -> str:
         return str(UUID(int=self._rng.getrandbits(128), version=4))
+
+    def open_claim(self, principal: Principal, name: bytes) -> NameClaim:
+        """Return a handle to the claim on one of the principal's request names."""
+        return NameClaim(self._streams, self.metadata, principal, name)
+
+    async def acquire_claim(
+        self, claim: NameClaim, request_digest: str, principal: Principal, auth: HttpAuthenticator
+    ) -> Recording | None:
+        """Call ``NameClaim.acquire`` with a permit, because a request that waits keeps its body in memory."""
+        expires_at_ms = self._clock.wall_ms() + (self._config.ttl_s + CLAIM_MARGIN_S) * 1000
+        with self._reserve_permit(principal):
+            return await claim.acquire(self._new_id(), request_digest, expires_at_ms, auth)
 
     @contextlib.asynccontextmanager
     async def request(
@@ -124,6 +141,7 @@ class ResponseManager:
             self._release_permit(owner)
 
     def _release_permit(self, owner: str | None) -> None:
+        self._permit_released.set()
         self._permits_by_owner[owner] -= 1
         if not self._permits_by_owner[owner]:
             del self._permits_by_owner[owner]
@@ -153,7 +171,7 @@ class ResponseManager:
 
     async def start_recording(
         self, upstream: UpstreamResponse, headers: RawHeaders, principal: Principal, auth: HttpAuthenticator
-    ) -> tuple[str, int]:
+    ) -> Recording:
         """Start recording a response body in the background. Call this inside ``request``.
 
         Args:
@@ -161,9 +179,6 @@ class ResponseManager:
             headers: The upstream headers to store.
             principal: Owns the streams and pays for the recorded bytes.
             auth: Charges the principal, and aborts the recording if the principal is revoked.
-
-        Returns:
-            The response ID, and the Unix time in seconds at which the recording expires.
 
         Raises:
             ClusterError: The cluster is unavailable. Nothing is recorded.
@@ -179,7 +194,7 @@ class ResponseManager:
         self._recorders[response_id] = recorder, task
         self._permits_by_owner[principal.owner()] += 1
         task.add_done_callback(lambda done: self._on_recorder_done(response_id, principal.owner(), done))
-        return response_id, expires_s
+        return Recording(response_id, expires_s)
 
     def _on_recorder_done(self, response_id: str, owner: str | None, task: asyncio.Task[ResponseOutcome]) -> None:
         del self._recorders[response_id]
@@ -201,11 +216,13 @@ class ResponseManager:
         self._draining = True
 
     async def finish(self, timeout_s: float) -> None:
-        """Wait for recordings in flight, and end the remaining ones with an error before ``timeout_s`` expires."""
+        """Wait for requests in flight, and end the remaining ones with an error before ``timeout_s`` expires."""
         self.drain()
-        tasks = [task for _, task in self._recorders.values()]
-        if tasks:
-            await asyncio.wait(tasks, timeout=max(0.0, timeout_s - FINAL_FLUSH_S))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s - FINAL_FLUSH_S):
+                while self._permits_by_owner:
+                    self._permit_released.clear()
+                    await self._permit_released.wait()
         for recorder, _ in self._recorders.values():
             recorder.stop(ResponseOutcome.ERROR)
         unfinished = [task for _, task in self._recorders.values()]

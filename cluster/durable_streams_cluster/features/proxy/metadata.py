@@ -13,6 +13,7 @@ its outcome is ``error``.
 """
 
 from enum import Enum
+from typing import NamedTuple
 
 import msgspec
 
@@ -77,6 +78,13 @@ class ResponseMetadata(msgspec.Struct, frozen=True):
     """The outcome, or None if none is stored."""
 
 
+class Recording(NamedTuple):
+    """The ID of a recorded response, and the Unix time in seconds at which it expires."""
+
+    response_id: str
+    expires_s: int
+
+
 class CreateRejectedError(Exception):
     """A response's stream could not be created. The message names the result of the create command."""
 
@@ -133,6 +141,14 @@ class ResponseMetadataStore:
         if page.closed:  # See ``set_outcome`` for a closed stream without an ``EndRecord``.
             outcome = msgspec.json.decode(rest[0], type=EndRecord).outcome if rest else ResponseOutcome.TOO_LARGE
         return self._put_in_cache(response_id, ResponseMetadata(msgspec.json.decode(start, type=StartRecord), outcome))
+
+    async def find_intact(self, response_id: str) -> ResponseMetadata | None:
+        """Return the metadata of a response that is complete or still being recorded, or else None."""
+        body = await self._streams.head(body_path(response_id))
+        if not isinstance(body, StreamInfo) or (metadata := await self.find(response_id, refresh=True)) is None:
+            return None
+        is_in_flight = metadata.outcome is None and not body.closed
+        return metadata if is_in_flight or metadata.outcome is ResponseOutcome.COMPLETE else None
 
     async def find_outcome(self, response_id: str) -> ResponseOutcome:
         """Return the outcome of a response whose body is closed."""

@@ -34,6 +34,7 @@ _SIGNATURE = Credential(
 )
 _ID = Segment("id", "The ID of the recording, from `Location`.")
 _EXPIRES = Query("expires", "The expiry of a signed URL, in Unix seconds. It is ignored without `signature`.")
+_ACTION = Query("action", "What to do.", one_of("abort"), is_required=True)
 _BODY = {"*/*": BYTES}
 _UPSTREAM_BODY: Content = {"*/*": {}}
 
@@ -113,6 +114,7 @@ SECTION = Section(
                 Header("Upstream-URL", "The URL to request. It must match `proxy.allow`.", is_required=True),
                 Header("Upstream-Method", "The method of the upstream request.", one_of(*METHODS), is_required=True),
                 Header("Upstream-Authorization", "The `Authorization` header of the upstream request."),
+                Header("Durable-Request", "A name. Requests of one principal with the same name share one recording."),
             ],
             body=_BODY,
             responses={
@@ -125,6 +127,8 @@ SECTION = Section(
                 Error(400, "MISSING_UPSTREAM_URL"),
                 Error(400, "MISSING_UPSTREAM_METHOD"),
                 Error(400, "INVALID_UPSTREAM_METHOD"),
+                Error(410, "REQUEST_ABORTED"),
+                Error(422, "REQUEST_NAME_REUSED"),
                 Error(502, "STORAGE_ERROR", _UPSTREAM),
             ],
         ),
@@ -164,7 +168,7 @@ SECTION = Section(
             summary="Abort the upstream request",
             scopes="`proxy`",
             credentials=[_SIGNATURE],
-            parameters=[_ID, _EXPIRES, Query("action", "What to do.", one_of("abort"), is_required=True)],
+            parameters=[_ID, _EXPIRES, _ACTION],
             responses={204: Success("The recording has ended. It keeps the data received so far.")},
             errors=[
                 *streams.API_ERRORS,
@@ -173,6 +177,22 @@ SECTION = Section(
                 _NO_ROUTE,
                 Error(400, "INVALID_ACTION"),
                 Error(401, "MISSING_SIGNATURE"),
+            ],
+        ),
+        Operation(
+            name="abortNamedRequest",
+            request="PATCH /v1/proxy",
+            routes=["proxy.abort_named"],
+            summary="Abort a named request, even before its response starts",
+            scopes="`proxy`",
+            credentials=_SECRET,
+            parameters=[_ACTION, Header("Durable-Request", "The name of the request.", is_required=True)],
+            responses={204: Success("The request is aborted, or was not in flight.")},
+            errors=[
+                *_SECRET_ERRORS,
+                *streams.WRITE_ERRORS,
+                Error(400, "INVALID_ACTION"),
+                Error(400, "MISSING_REQUEST_NAME"),
             ],
         ),
         Operation(

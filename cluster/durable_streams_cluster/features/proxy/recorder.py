@@ -81,7 +81,7 @@ class ResponseRecorder:
         async with asyncio.TaskGroup() as tasks:
             heartbeats = tasks.create_task(self._send_heartbeats())
             outcome = await self._record()
-            await _retry(lambda: self._metadata.finalize(self._response_id, outcome))
+            await retry(lambda: self._metadata.finalize(self._response_id, outcome))
             heartbeats.cancel()
         return outcome
 
@@ -147,7 +147,7 @@ class ResponseRecorder:
             await self._wait_for_flush()
             if self._metadata_changed:
                 self._metadata_changed = False
-                metadata = await _retry(lambda: self._metadata.find(self._response_id, refresh=True))
+                metadata = await retry(lambda: self._metadata.find(self._response_id, refresh=True))
                 if metadata is None:
                     raise _StreamEndedError
                 if metadata.outcome is not None:
@@ -173,7 +173,7 @@ class ResponseRecorder:
         append = Append(body_path(self._response_id), BINARY_TYPE, body, False, None, Producer("proxy", 0, self._seq))
         await self._wait_for_rate_limit(len(body))
         try:
-            result = await _retry(lambda: self._streams.submit(append))
+            result = await retry(lambda: self._streams.submit(append))
         except OverQuota:
             raise _StreamEndedError(ResponseOutcome.TOO_LARGE) from None
         if isinstance(result, StreamFull):
@@ -195,7 +195,7 @@ class ResponseRecorder:
             if self._next_heartbeat_s != due_s:  # An append has renewed the lease.
                 continue
             self._next_heartbeat_s = loop.time() + HEARTBEAT_INTERVAL_S
-            if not isinstance(await _retry(lambda: self._streams.submit(heartbeat)), LeaseRenewed):
+            if not isinstance(await retry(lambda: self._streams.submit(heartbeat)), LeaseRenewed):
                 self.stop(ResponseOutcome.ERROR)
                 return
 
@@ -208,7 +208,7 @@ class ResponseRecorder:
                 await asyncio.sleep(error.retry_after_s)
 
 
-async def _retry(operation: Callable[[], Awaitable[T]]) -> T:
+async def retry(operation: Callable[[], Awaitable[T]]) -> T:
     """Retry an idempotent operation with backoff until it succeeds or fails permanently."""
     wait_s = INITIAL_BACKOFF_S
     while True:

@@ -1,6 +1,8 @@
 """The ``/v1/proxy`` API: create, read, abort and delete proxied responses (PROXY_PROTOCOL 4 to 7)."""
 
 from collections.abc import Mapping
+from contextlib import AsyncExitStack, nullcontext
+from hashlib import sha256
 from uuid import UUID
 
 from durable_streams_cluster.auth.credential_ref import PROXY_SECRET_CREDENTIAL
@@ -20,6 +22,7 @@ from durable_streams_cluster.features.proxy.manager import ResponseManager
 from durable_streams_cluster.features.proxy.metadata import (
     BINARY_TYPE,
     CreateRejectedError,
+    Recording,
     ResponseMetadata,
     ResponseOutcome,
     StartRecord,
@@ -32,6 +35,7 @@ from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, 
 from durable_streams_cluster.http_api.headers import COMMON, SANDBOX
 from durable_streams_cluster.http_api.requests import ReadMode
 from durable_streams_cluster.http_api.responses import CLOSED, Header, Response, integer_header
+from durable_streams_proto.proxy_headers import REQUEST_NAME
 
 METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
 _RESPONSE_ROUTES: Mapping[str, str] = {
@@ -66,6 +70,7 @@ class ProxyApi:
             "proxy.read_signed": Route(require_proxy_scope, self._read, self._authenticate_signed_url),
             "proxy.head": Route(require_proxy_scope, self._head, self._authenticate_client),
             "proxy.abort": Route(require_proxy_scope, self._abort, self._authenticate_signed_url),
+            "proxy.abort_named": Route(require_proxy_scope, self._abort_named, self._authenticate_client),
             "proxy.delete": Route(require_proxy_scope, self._delete, self._authenticate_client, credentials_only),
         }
         return HttpApi(routes=routes, resolve=_resolve, drain=self._responses.drain)
@@ -118,18 +123,34 @@ class ProxyApi:
         method, target = self._parse_upstream_request(request.scope["headers"])
         body = await self._host.read_body(request, principal, is_forwarded=True)
         auth, request_headers = self._host.auth, forwarding.proxy_request_headers(request.scope["headers"])
-        async with self._responses.request(principal, auth, method, target, request_headers, body) as upstream:
+        name = request.headers.get(REQUEST_NAME)
+        claim = self._responses.open_claim(principal, name) if name else None
+        if claim is not None:
+            digest = sha256(f"{method} {target.url}\n".encode() + body).hexdigest()
+            if recording := await self._responses.acquire_claim(claim, digest, principal, auth):
+                return await self._describe_created(request, recording, principal)
+        async with claim.release_on_failure() if claim else nullcontext(), AsyncExitStack() as stack:
+            async with claim.keep_alive() if claim else nullcontext():
+                sending = self._responses.request(principal, auth, method, target, request_headers, body)
+                upstream = await stack.enter_async_context(sending)
             headers = forwarding.response_headers(upstream.headers)
             if upstream.status >= 300:
                 await self._send_upstream_error(request, upstream, headers)
                 return None
             try:
-                response_id, expires_s = await self._responses.start_recording(upstream, headers, principal, auth)
+                recording = await self._responses.start_recording(upstream, headers, principal, auth)
             except (ClusterError, CreateRejectedError) as error:
                 message = f"failed to store the response: {error}"
                 raise proxy_error(502, "STORAGE_ERROR", message, NO_UPSTREAM_RESPONSE) from None
-        location = (b"location", self.signed_url(request, response_id, expires_s))
-        return Response(201, [*COMMON, location, _NO_STORE, *_describe_upstream(upstream.status, headers)])
+            await stack.aclose()  # The recorder now owns the upstream response, and has its own permit.
+            if claim is not None:
+                await claim.publish(recording)
+        return await self._describe_created(request, recording, principal)
+
+    async def _describe_created(self, request: Request, recording: Recording, principal: Principal) -> Response:
+        start = (await self._find(recording.response_id, principal)).start
+        location = (b"location", self.signed_url(request, *recording))
+        return Response(201, [*COMMON, location, _NO_STORE, *_describe_upstream(start.status, start.raw_headers)])
 
     async def _send_upstream_error(self, request: Request, upstream: UpstreamResponse, headers: RawHeaders) -> None:
         """Relay an unsuccessful response as a 502 (PROXY_PROTOCOL 4.1)."""
@@ -194,10 +215,17 @@ class ProxyApi:
         return Response(204, [*COMMON])
 
     async def _abort(self, request: Request, response_id: str, _principal: Principal) -> Response:
-        if request.parse_query().get("action") != "abort":
-            raise proxy_error(400, "INVALID_ACTION", "action must be abort", field="action")
+        _check_abort_action(request)
         await self._responses.metadata.set_outcome(response_id, ResponseOutcome.ABORTED)
         await self._responses.metadata.find(response_id, refresh=True)  # Authentication cached it without an outcome.
+        return Response(204, [*COMMON])
+
+    async def _abort_named(self, request: Request, _response_id: str, principal: Principal) -> Response:
+        _check_abort_action(request)
+        if not (name := request.headers.get(REQUEST_NAME)):
+            message = "name the request to abort in Durable-Request, or use its signed URL"
+            raise proxy_error(400, "MISSING_REQUEST_NAME", message, field="Durable-Request")
+        await self._responses.open_claim(principal, name).abort()
         return Response(204, [*COMMON])
 
     async def _find(self, response_id: str, principal: Principal) -> ResponseMetadata:
@@ -213,6 +241,11 @@ def require_proxy_scope(_request: Request, _target: object, principal: Principal
     principal.check_proxy()
 
 
+def _check_abort_action(request: Request) -> None:
+    if request.parse_query().get("action") != "abort":
+        raise proxy_error(400, "INVALID_ACTION", "action must be abort", field="action")
+
+
 def _check_owner(principal: Principal, metadata: ResponseMetadata) -> None:
     """Require the principal that requested the response, an admin or the proxy secret (PROXY_PROTOCOL 9.1)."""
     is_owner = principal.credential.principal == metadata.start.credential.principal
@@ -224,8 +257,10 @@ def _resolve(request: Request) -> tuple[str, str]:
     response_id = request.path[len(paths.PROXY) :].decode("latin-1").strip("/")
     if request.method == "POST" and not response_id:
         return "proxy.create", ""
+    if request.method == "PATCH" and not response_id:
+        return "proxy.abort_named", ""
     if request.method not in _RESPONSE_ROUTES or not response_id:
-        message = "no such route; use POST /v1/proxy, or GET, HEAD, PATCH or DELETE /v1/proxy/<id>"
+        message = "no such route; use POST or PATCH /v1/proxy, or GET, HEAD, PATCH or DELETE /v1/proxy/<id>"
         raise proxy_error(404, "NOT_FOUND", message)
     if request.method == "GET" and _is_signed(request.parse_query()):
         return "proxy.read_signed", response_id

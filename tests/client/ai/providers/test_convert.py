@@ -36,8 +36,8 @@ def select(events: list[Chunk], event_type: str) -> list[Chunk]:
 
 @each_stream
 async def test_builds_expected_ui_message(stream: ProviderStream) -> None:
-    chunks, error = await collect(ui_message_chunks(stream.source(), "m"))
-    assert chunks[0] == {"type": "start", "messageId": "m"}
+    chunks, error = await collect(ui_message_chunks(stream.source()))
+    assert chunks[0] == {"type": "start"}
     assert build_ui_message(chunks) == stream.parts
     if stream.error:
         assert stream.error in (error or "")

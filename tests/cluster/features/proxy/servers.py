@@ -68,10 +68,18 @@ class FakeUpstreamClient:
     def __init__(self, *responses: FakeResponse | UpstreamError) -> None:
         self.responses = list(responses)
         self.requests: list[tuple[str, str, dict[bytes, bytes], bytes]] = []
+        self.delay_s = 0.0
+        """The time until the headers of a response arrive."""
+        self.waiting_count = 0
 
     async def request(self, method: str, target: Target, headers: RawHeaders, body: bytes) -> UpstreamResponse:
         self.requests.append((method, target.url, dict(headers), body))
         response = self.responses.pop(0)
+        self.waiting_count += 1
+        try:
+            await asyncio.sleep(self.delay_s)
+        finally:
+            self.waiting_count -= 1
         if isinstance(response, UpstreamError):
             raise response
         return response
