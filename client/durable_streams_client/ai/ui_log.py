@@ -8,6 +8,7 @@ log and the newest response.
 A response has a stream of its own because the official transport reads a stream from its start until it is closed.
 """
 
+import asyncio
 import contextlib
 import re
 from collections.abc import Awaitable, Callable
@@ -31,6 +32,8 @@ from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.retry_loop import retry_request
 from durable_streams_client.types import START
 
+READ_GRACE_MS = 60_000
+"""How long the stream of a response is kept at least, because pages may still be reading it."""
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
 
 
@@ -104,12 +107,12 @@ class UIChatLog:
             await _retry(append)
         except DurableStreamError as error:
             if not error.maybe_applied:
-                await self.discard_response(response_id)
+                await self._discard_response(response_id)
             raise
         await self._read_records()
         if response_id in self.response_ids:
             return True
-        await self.discard_response(response_id)
+        await self._discard_response(response_id)
         return False
 
     async def stop_response(self, response_id: str) -> None:
@@ -125,8 +128,21 @@ class UIChatLog:
 
         await _retry(close)
 
-    async def discard_response(self, response_id: str) -> None:
-        """Try to delete the stream of a response that the history does not need."""
+    async def delete_old_responses(self) -> None:
+        """Try to delete the streams of responses whose messages are in the log. The next request repeats this."""
+        if not (old_ids := set(self.response_ids[:-2])):
+            return
+        prefix = f"{self.stream.path}/-/"
+        with contextlib.suppress(DurableStreamError):
+            changed_at_ms = {
+                listed.path.removeprefix(prefix): listed.last_append_at_ms or listed.created_at_ms
+                async for listed in self._client.list(prefix, timeout_s=WRITE_TIMEOUT_S)
+            }
+            cutoff_ms = max(changed_at_ms.values(), default=0) - READ_GRACE_MS
+            expired = [name for name, at_ms in changed_at_ms.items() if name in old_ids and at_ms <= cutoff_ms]
+            await asyncio.gather(*map(self._discard_response, expired))
+
+    async def _discard_response(self, response_id: str) -> None:
         with contextlib.suppress(DurableStreamError):
             await self.response(response_id).delete(timeout_s=WRITE_TIMEOUT_S)
 

@@ -41,7 +41,8 @@ def _is_message(value: Any) -> bool:
     match value:
         case {"id": str(), "role": "user" | "assistant" | "system", "parts": list(parts)}:
             return all(_is_part(part, value["role"]) for part in parts)
-    return False
+        case _:
+            return False
 
 
 def _is_part(value: Any, role: str) -> bool:
@@ -50,7 +51,8 @@ def _is_part(value: Any, role: str) -> bool:
             return True
         case {"type": str(kind)}:
             return role == "assistant" or kind.startswith("data-")
-    return False
+        case _:
+            return False
 
 
 def _exceeds_depth(value: Any, depth: int) -> bool:
@@ -126,18 +128,17 @@ def _merge_answers(messages: list[Message], sent: list[Message]) -> None:
 
 
 def _merge_answer(part: Part, answer: Part) -> None:
-    match part["state"], answer:
-        case "approval-requested", {"approval": {"approved": bool(is_approved)} as approval}:
-            reason = pick(approval, "reason") if isinstance(approval.get("reason"), str) else {}
-            part["approval"].update(reason, approved=is_approved)
-            part["state"] = "approval-responded"
+    approval = answer.get("approval")
+    if part["state"] == "approval-requested" and isinstance(approval, dict) and "approved" in approval:
+        reason = pick(approval, "reason") if isinstance(approval.get("reason"), str) else {}
+        part["approval"].update(reason, approved=approval["approved"] is True)
+        part["state"] = "approval-responded"
     if part.get("providerExecuted") or ("approval" in part and not part["approval"].get("approved")):
         return
-    match answer:
-        case {"state": "output-available"}:
-            part.update(state="output-available", output=answer.get("output"))
-        case {"state": "output-error", "errorText": str(text)}:
-            part.update(state="output-error", errorText=text)
+    if answer.get("state") == "output-available":
+        part.update(state="output-available", output=answer.get("output"))
+    elif answer.get("state") == "output-error":
+        part.update(state="output-error", errorText=str(answer.get("errorText", "")))
 
 
 def model_messages(messages: list[Message]) -> list[Message]:

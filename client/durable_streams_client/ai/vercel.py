@@ -121,11 +121,11 @@ class UIMessageStreams(ChatBackend):
         builder = UIMessageBuilder(message)
         async with response.consume() as consumer:
             builder.feed([chunk async for chunk in consumer.iter_json()], is_last=True)
-        match builder.terminal:
-            case {"type": "error"} as error:
-                raise ModelError(f"the response failed: {error.get('errorText')}")
-            case {"type": "abort"} if await asyncio.shield(writing):  # The writer itself has ended the response.
-                raise ModelError("the response was interrupted by a shutdown or by its source")
+        terminal = builder.terminal or ABORT_CHUNK
+        if terminal["type"] == "error":
+            raise ModelError(f"the response failed: {terminal.get('errorText')}")
+        if terminal["type"] == "abort" and await asyncio.shield(writing):  # The writer itself has ended the response.
+            raise ModelError("the response was interrupted by a shutdown or by its source")
         return repair_surrogates(builder.message)
 
     @route
@@ -284,9 +284,7 @@ class UIMessageStreams(ChatBackend):
         writing = self._start_writing(response.path, response_id, lambda: generate(model_messages(messages)), sink)
         if _title(chat.logged) != old_title:
             await self._set_title(chat.stream, _title(chat.logged))
-        # The previous response is kept, because pages may still be reading it.
-        if (outdated_index := chat.response_ids.index(response_id) - 2) >= 0:
-            await chat.discard_response(chat.response_ids[outdated_index])
+        await chat.delete_old_responses()
         return response, messages[-1], writing
 
     async def _commit_request(self, chat: UIChatLog, body: Chunk) -> tuple[list[Message], str, Stream]:
@@ -322,13 +320,13 @@ class UIMessageStreams(ChatBackend):
         try:
             async with response.consume() as consumer:
                 while builder.terminal is None:
-                    try:
-                        async with asyncio.timeout(KEEP_ALIVE_INTERVAL_S):
-                            page = await anext(consumer, None)
-                    except TimeoutError:
+                    # After a disconnect, Starlette cancels this task repeatedly, which would interrupt the cleanup of
+                    # the read and leak its connection. Closing the consumer ends the separate task.
+                    reading = asyncio.ensure_future(anext(consumer, None))
+                    while not (await asyncio.wait([reading], timeout=KEEP_ALIVE_INTERVAL_S))[0]:
                         yield b": keep-alive\n\n"
-                    else:
-                        yield _encode_events(builder.feed(page.json() if page else [], is_last=page is None))
+                    page = reading.result()
+                    yield _encode_events(builder.feed(page.json() if page else [], is_last=page is None))
         except DurableStreamError as error:
             yield _encode_events([error_chunk(self._format_error(error))])
         yield _DONE_EVENT

@@ -6,15 +6,17 @@ import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import date
+from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
 
-from durable_streams_client import Client, ModelError, OutcomeUnknownError, OverloadedError, Stream
-from durable_streams_client.ai import UIMessageStreams, tenant_prefix, vercel
+from durable_streams_client import Client, ModelError, OutcomeUnknownError, OverloadedError, Stream, tokens
+from durable_streams_client.ai import UIMessageStreams, tenant_prefix, ui_log, vercel
 from durable_streams_client.ai.chunks import SseParser
 from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
-from tests.support.server_process import Server
+from tests.support.server_process import LOOPBACK, Server, running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
@@ -178,7 +180,7 @@ async def test_concurrent_sends_are_all_stored(server: Server) -> None:
     async with open_chat(server) as chat, open_chat(server, chat.tenant) as other:
         await asyncio.gather(*((chat, other)[index % 2].send([user(str(index))]) for index in range(6)))
         assert sorted((await chat.texts())[::2]) == list("012345")
-        assert len(await chat.stream_sizes()) == 3
+        assert len(await chat.stream_sizes()) == 7  # The attempts that lost a race have left no streams.
 
 
 async def test_request_with_lost_acknowledgement_is_stored_once(server: Server, monkeypatch: Any) -> None:
@@ -192,6 +194,17 @@ async def test_request_with_lost_acknowledgement_is_stored_once(server: Server, 
     async with open_chat(server) as chat:
         await chat.complete([user("a")], *say("A"))
         assert await chat.texts() == ["a", "A"]
+
+
+async def test_tenant_over_quota_gets_429(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(ui_log, "WRITE_TIMEOUT_S", 1.5)
+    key, auth_file = "ab" * 32, tmp_path / "auth.toml"
+    auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = 20000\n')
+    auth_file.chmod(0o600)
+    with running_server("--in-memory", auth_file=str(auth_file)) as node:
+        async with Client(f"{LOOPBACK}:{node.ports['grpc']}", token=tokens.mint(key, allow=["all:*"])) as client:
+            sent = await Chat(client, UIMessageStreams(client), "alice").send([user("a", "x" * 30_000)])
+    assert sent.status_code == 429
 
 
 async def test_exhausted_quota_rejects_send_but_not_stop(server: Server, monkeypatch: Any) -> None:
@@ -208,7 +221,8 @@ async def test_exhausted_quota_rejects_send_but_not_stop(server: Server, monkeyp
 
 
 @pytest.mark.parametrize("is_continuation", [False, True])
-async def test_storage_grows_linearly(server: Server, is_continuation: bool) -> None:
+async def test_storage_grows_linearly(server: Server, is_continuation: bool, monkeypatch: Any) -> None:
+    monkeypatch.setattr(ui_log, "READ_GRACE_MS", 0)
     async with open_chat(server) as chat:
         page = await chat.complete([user("a")])
         for index in range(10):
@@ -315,3 +329,16 @@ async def test_lease_ends_response_of_dead_writer(server: Server) -> None:
             sent = await chats.send_response("chat", body, lambda _: FakeResponse(), tenant=tenant, read_url="")
         chunks = await read_until_closed(client, sent.headers["location"].removeprefix("/"))
         assert chunks[-1] == {"type": "error", "errorText": "lease_expired"}
+
+
+async def test_error_does_not_reach_recreated_stream(target: str) -> None:
+    async with Client(target) as client:
+        async with UIMessageStreams(client) as chats:
+            body, source = {"messages": [user("a")]}, FakeResponse()
+            sent = await chats.send_response("recreated", body, lambda _: source, tenant=target, read_url="")
+            stream = client.stream(unquote(sent.headers["location"]).removeprefix("/"))
+            await stream.delete()
+            await stream.create(content_type="application/json")
+            source.emit(RuntimeError("broken"))
+        page = await stream.read()
+    assert (page.json(), page.closed) == ([], False)

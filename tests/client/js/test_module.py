@@ -35,8 +35,8 @@ def test_behavior_against_scripted_server() -> None:
 
 def test_types_are_correct_and_declarations_are_current(tmp_path: Path) -> None:
     npm.run_tsc("--project", PACKAGE, "--outDir", tmp_path)
-    name = "durable-streams.d.ts"
-    assert (tmp_path / name).read_text() == (PACKAGE / name).read_text(), "run: make js-declarations"
+    for name in (path.name for path in tmp_path.glob("*.d.ts")):
+        assert (tmp_path / name).read_text() == (PACKAGE / name).read_text(), "run: make js-declarations"
 
 
 def test_installs_from_checkout_with_types(tmp_path: Path) -> None:

@@ -7,8 +7,7 @@ import { assertFreshLoadShows, config, eventually, Page, statusOf, stopResponse,
 const ACTIONS = ["send", "send", "sendInBothTabs", "edit", "regenerate", "stop", "approve", "reload", "settle"]
 const KINDS = ["text", "client_tool", "approved_tool"]
 const ENDINGS = ["ends", "ends", "ends", "ends", "slow", "slow", "slow", "hangs", "hangs", "fails", "dies"]
-// A page that is two responses behind finds its response's stream deleted.
-const EXPECTED_ERROR = /scripted|changed in another tab|newest message|StreamNotFoundError|HTTP Error 404/
+const EXPECTED_ERROR = /scripted|changed in another tab|newest message/
 const ACTION_COUNT = 8
 const counts = {}
 const count = (name) => (counts[name] = (counts[name] ?? 0) + 1)
