@@ -18,8 +18,8 @@ class Sequence {
   trace = []
   tabs = []
   allPages = []
-  /** The texts of the accepted user messages that no user has removed. */
-  expected = new Set()
+  /** The texts of the accepted user messages that no user has removed, by ID. */
+  expected = new Map()
   draws = 0
 
   constructor(seed) {
@@ -96,8 +96,9 @@ class Sequence {
   async send(tab) {
     const text = this.nextText()
     const page = await this.prepare(tab)
-    assert.equal(await this.submit(page, () => page.chat.sendMessage({ text })), 200)
-    this.expected.add(text)
+    const message = { id: crypto.randomUUID(), parts: [{ type: "text", text }] }
+    assert.equal(await this.submit(page, () => page.chat.sendMessage(message)), 200)
+    this.expected.set(message.id, text)
   }
 
   async sendInBothTabs() {
@@ -122,13 +123,13 @@ class Sequence {
     if (!target || (target.role === "assistant" && previous?.role !== "user")) return
     // A request may remove only what its page shows, unless a stock page names the message to go back to.
     const basis = this.mode === "stock" && messageId ? stored : chat.messages
-    const removed = questions(basis.slice(basis.findIndex(({ id }) => id === target.id) + (text ? 0 : 1))).map(textOf)
+    const removed = questions(basis.slice(basis.findIndex(({ id }) => id === target.id) + (text ? 0 : 1)))
     const request = () => (text ? chat.sendMessage({ text, messageId }) : chat.regenerate({ messageId }))
     const status = await this.submit(page, request)
     if (status !== 200) return assert.ok(status === 409 && (isStale || this.mode !== "stock"), `status ${status}`)
     count(text ? "edits" : "regenerations")
-    for (const question of removed) this.expected.delete(question)
-    if (text) this.expected.add(text)
+    for (const question of removed) this.expected.delete(question.id)
+    if (text) this.expected.set(messageId, text)
   }
 
   async stop(tab) {
@@ -160,7 +161,7 @@ class Sequence {
       return messages
     })
     for (const _ of current()) count(`comparisons of open ${this.mode} pages`)
-    assert.deepEqual(questions(stored).map(textOf).sort(), [...this.expected].sort())
+    assert.deepEqual(questions(stored).map(textOf).sort(), [...this.expected.values()].sort())
     for (const [index, message] of stored.entries()) {
       assert.equal(message.role, index % 2 ? "assistant" : "user")
       if (message.role === "assistant") assertAnswers(message, textOf(stored[index - 1]))
