@@ -38,7 +38,7 @@ Generate = Callable[[list[dict[str, Any]]], AsyncIterable[Any]]
 MAX_CHAT_ID_BYTES = 256
 MAX_TITLE_CHARACTERS = 100
 WRITE_TIMEOUT_S = 5.0
-"""How long a route retries a write. It outlasts an election, and bounds the wait of a user who is over quota."""
+"""The timeout of a write. It outlasts an election, and bounds the wait of a user who is over quota."""
 
 
 class ChatSummary(TypedDict):

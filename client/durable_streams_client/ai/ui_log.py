@@ -33,7 +33,7 @@ from durable_streams_client.transport.retry_loop import retry_request
 from durable_streams_client.types import START
 
 READ_GRACE_MS = 60_000
-"""How long the stream of a response is kept at least, because pages may still be reading it."""
+"""The minimum retention of a response after its end, because pages may still be reading it."""
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
 
 
