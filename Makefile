@@ -74,7 +74,7 @@ serve: $(VENV)/.serve ## Run one node on ./data; Ctrl-C drains and stops it (ARG
 cluster: $(VENV)/.serve ## Run three nodes on ./data in this terminal; Ctrl-C stops them (ARGS="--nodes 5")
 	@exec $(BIN)/durable-streams cluster up --data-dir ./data $(ARGS)
 
-chat: $(VENV)/.examples ## Example: AI chats that survive reloads and crashes, on http://127.0.0.1:8000 (ARGS="--nodes 3")
+chat: $(VENV)/.examples ## Example: a multi-user AI chat that survives reloads, on http://127.0.0.1:8000 (ARGS="--nodes 3")
 	@$(RUN_EXAMPLE) ai-chat $(ARGS)
 
 presence: $(VENV)/.examples ## Example: Postgres rows joined live with people and agents, on http://127.0.0.1:8000 (PORT=...)

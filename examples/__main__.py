@@ -1,14 +1,16 @@
-"""Build and serve a web example: ``python examples NAME [--nodes 3]``.
+"""Build and serve a web example: ``python examples NAME [--nodes 3] [--shards 2]``.
 
 The cluster, its gateway and the example's backend run in separate processes, so that you can kill one of them and watch
 the page. If DURABLE_STREAMS_TARGET or DURABLE_STREAMS_URL is set, the example uses that cluster instead.
 
 An example with a ``schema.sql`` also gets a temporary PostgreSQL server, and a connector that reads its ``sync.toml``.
+The AI chat gets a cluster that requires tokens, and a scripted model server unless a model is configured.
 """
 
 import argparse
 import contextlib
 import os
+import secrets
 import shlex
 import shutil
 import signal
@@ -28,9 +30,10 @@ BACKENDS = {"ai-chat": "app:app", "notes": "notes:app", "presence": "board:app"}
 HOST = "127.0.0.1"
 CLI = "durable_streams_client.cli"
 SAMPLE_UPDATE = "UPDATE tasks SET title = 'Hello from psql' WHERE id = '1'"
+CHAT_VARIABLES = ("DURABLE_STREAMS_TARGET", "DURABLE_STREAMS_URL", "DURABLE_STREAMS_AUTH_FILE")
 NODE_PORT_STRIDE = 10
-GATEWAY_PORT_OFFSET = 4
-"""The gateway listens after the four ports of the first node."""
+GATEWAY_PORT_OFFSET = 5
+"""The gateway listens after the ports of the first node, which has five with shards."""
 
 
 def build(example: Path) -> None:
@@ -76,12 +79,39 @@ def relay(lines: Iterable[str]) -> None:
         print(line, end="")
 
 
-def start_cluster(stack: contextlib.ExitStack, nodes: int, base_port: int) -> "subprocess.Popen[str]":
+def enable_authentication(*, is_configured: bool) -> None:
+    """Export the path of an auth file for the nodes, the gateway and the backend. Create the file on the first run."""
+    if is_configured:
+        if missing := [name for name in CHAT_VARIABLES if name not in os.environ]:
+            sys.exit(f"to use an existing cluster, also set {' and '.join(missing)}")
+        return
+    auth_file = Path("data/examples-auth.toml").absolute()
+    if not auth_file.exists():
+        auth_file.parent.mkdir(exist_ok=True)
+        auth_file.touch(mode=0o600)
+        auth_file.write_text(f'[signing]\nkeys = ["{secrets.token_hex(32)}"]\n\n[tenants]\nstored-bytes = "100MiB"\n')
+    os.environ["DURABLE_STREAMS_AUTH_FILE"] = str(auth_file)
+
+
+def start_model(stack: contextlib.ExitStack, example: Path) -> None:
+    """Start the scripted model server and export its address, unless the environment selects a model."""
+    if not os.environ.get("OPENAI_API_KEY") and not os.environ.get("OPENAI_BASE_URL"):
+        print("starting a scripted model; set OPENAI_API_KEY or OPENAI_BASE_URL to use a real one")
+        with socket.create_server((HOST, 0)) as listener:
+            flags = [f"--app-dir={example}", f"--fd={listener.fileno()}", "--log-level=warning"]
+            stack.enter_context(run_module("uvicorn", "model:app", *flags, pass_fds=[listener.fileno()]))
+            port = listener.getsockname()[1]
+        os.environ |= {"OPENAI_BASE_URL": f"http://{HOST}:{port}/v1", "OPENAI_MODEL": "scripted"}
+    # The OpenAI client requires a key even if the server does not.
+    os.environ["OPENAI_API_KEY"] = os.environ.get("OPENAI_API_KEY") or "none"
+
+
+def start_cluster(stack: contextlib.ExitStack, nodes: int, shards: int, base_port: int) -> "subprocess.Popen[str]":
     """Start a cluster, export its addresses to the environment, and return the ``cluster up`` process."""
-    data_dir = f"data/examples-{nodes}"
+    data_dir = f"data/examples-{nodes}x{shards}"
     print(f"starting the cluster, with its data in {data_dir}/ ...")
     options = {"stdout": subprocess.PIPE, "env": {"DURABLE_STREAMS_LOG_LEVEL": "error", **os.environ}}
-    flags = [f"--nodes={nodes}", f"--base-port={base_port}", f"--data-dir={data_dir}"]
+    flags = [f"--nodes={nodes}", f"--shards={shards}", f"--base-port={base_port}", f"--data-dir={data_dir}"]
     cluster = stack.enter_context(run_module(CLI, "cluster", "up", *flags, **options))
     banner = wait_until_ready(cluster)
     targets = ",".join(f"{HOST}:{base_port + NODE_PORT_STRIDE * node + 1}" for node in range(nodes))
@@ -141,6 +171,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python examples", description=__doc__)
     parser.add_argument("name", choices=BACKENDS)
     parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=1, help="size of the cluster (default 1)")
+    parser.add_argument("--shards", type=int, default=1, metavar="N", help="its number of shards (default 1)")
     parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="its first port (default 4437)")
     options = parser.parse_args()
     port = int(os.environ.get("PORT", "8000"))
@@ -151,7 +182,10 @@ def main() -> None:
         psql = start_postgres(stack, example / "schema.sql") if (example / "schema.sql").exists() else None
         build(example)
         is_configured = "DURABLE_STREAMS_TARGET" in os.environ or "DURABLE_STREAMS_URL" in os.environ
-        cluster = None if is_configured else start_cluster(stack, options.nodes, options.base_port)
+        if options.name == "ai-chat":
+            enable_authentication(is_configured=is_configured)
+            start_model(stack, example)
+        cluster = None if is_configured else start_cluster(stack, options.nodes, options.shards, options.base_port)
         connector = None
         if psql is not None:
             print(f'change a row and watch the page:\n  {psql} -c "{SAMPLE_UPDATE}"')

@@ -33,7 +33,7 @@ def launch_example(example_dir: Path, env: Mapping[str, str], *arguments: str) -
         process = Process(command, env, Path(scratch), Path(scratch, "stderr.log"), interactive=True)
         try:
             process.wait_line("open http")
-            yield process, f"http://{LOOPBACK}:{port}"
+            yield process, f"http://{LOOPBACK}:{env['PORT']}"
         finally:
             process.terminate()
 

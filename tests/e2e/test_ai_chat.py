@@ -1,4 +1,4 @@
-"""Browser tests of ``examples/ai-chat`` on three nodes: reloads, many tabs, and kills of the leader and backend."""
+"""Browser tests of ``examples/ai-chat`` with authentication, three nodes, two shards, a gateway and Next.js."""
 
 import asyncio
 import contextlib
@@ -6,34 +6,31 @@ import json
 import os
 import re
 import runpy
-import time
-import tomllib
-from collections.abc import AsyncIterator, Iterator, Sequence
+import subprocess
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
+import httpx
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import TestServer
 
-from durable_streams_client import tokens
-from durable_streams_client.cli import main
 from tests.e2e import examples
-from tests.e2e.devtools import Browser, Tab, running_browser
-from tests.support.cluster_process import LocalCluster, free_base_port, kill, wait_for_exit
-from tests.support.server_process import Process, running
+from tests.e2e.devtools import TIMEOUT_S, Browser, Tab, running_browser
+from tests.support import npm
+from tests.support.cluster_process import free_base_port, kill, wait_for_exit
+from tests.support.fake_llm import running_llm
+from tests.support.server_process import LOOPBACK, Process, free_ports, wait_until
 
 pytestmark = pytest.mark.nightly(part="browser")
-each_frontend = pytest.mark.parametrize("frontend", ["vercel", "tanstack"])
 
-MODEL = runpy.run_path(str(examples.EXAMPLES / "ai-chat" / "model.py"))
-ANSWER = MODEL["ANSWER"].strip()
+NEXTJS = Path(__file__).with_name("nextjs")
+ANSWER = runpy.run_path(str(examples.EXAMPLES / "ai-chat" / "model.py"))["ANSWER"]
+PASSWORDS = {"alice": "wonderland", "bob": "builder"}
 QUESTION = "Will this answer survive a reload?"
 LONG_QUESTION = "Give me a long answer"
 """The answer to this question takes minutes, so it is still in flight when a test interrupts it."""
-TAB_COUNT = 8
-"""More tabs than the six HTTP/1.1 connections that Chromium opens to a host."""
 SCREENSHOTS = Path(os.environ["SCREENSHOTS"]) if "SCREENSHOTS" in os.environ else None
 """Optional directory in which to save screenshots, for inspection or for the example's README."""
 
@@ -44,20 +41,29 @@ def texts(selector: str) -> str:
 
 
 QUESTIONS, ANSWERS, ERRORS = texts(".user .text"), texts(".assistant .text"), texts("[role=alert]")
-WORD_COUNT = f"({ANSWERS}.at(-1) ?? '').split(' ').length"
+TITLES, RUN_STATUSES = texts("nav .title"), texts(".run b")
+ANSWER_LENGTH = f"({ANSWERS}.at(-1) ?? '').length"
+RUN_LENGTH = f"Number({texts('.run data')}[0] ?? 0)"
 IS_IDLE = f"{texts('footer form button')}[0] === 'Send'"
+SHOWS_LOGIN = "document.querySelector('.login')"
 
 
 @dataclass
 class Example:
-    """A running ``python examples ai-chat --nodes 3``."""
+    """A running ``python examples ai-chat``, and the URL of the Next.js server in front of it."""
 
     process: Process
     url: str
 
-    def printed_pid(self, victim: str) -> int:
-        """Return the process ID in the newest printed command that kills the ``leader`` or the ``backend``."""
-        return int(re.findall(rf"the {victim}.*kill -9 (\d+)", "\n".join(self.process.stdout_lines))[-1])
+    async def kill(self, victim: str) -> None:
+        """Run the newest printed command that kills the ``leader`` or the ``backend``."""
+        pid = int(re.findall(rf"the {victim}.*kill -9 (\d+)", "\n".join(self.process.stdout_lines))[-1])
+        kill(pid)
+        await asyncio.to_thread(wait_for_exit, [pid])
+
+    async def restart_backend(self) -> None:
+        self.process.write_stdin("\n")
+        await asyncio.to_thread(self.process.wait_line, "open http")
 
 
 @pytest.fixture(scope="module")
@@ -66,64 +72,119 @@ def example_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return examples.build_example("ai-chat", tmp_path_factory.mktemp("examples"))
 
 
+@pytest.fixture(scope="module")
+def nextjs() -> Iterator[tuple[str, int]]:
+    """Serve a production build of Next.js. Yield its URL, and the port to which it rewrites every request."""
+    port, backend_port = free_ports(2)
+    env = npm.environment() | {"BACKEND_URL": f"http://{LOOPBACK}:{backend_port}", "NEXT_TELEMETRY_DISABLED": "1"}
+    with npm.workspace(NEXTJS / "next.config.mjs", project=NEXTJS) as directory:
+        (directory / "pages").mkdir()
+        command = [*npm.commands()[0], str(directory.parent / "node_modules" / ".bin" / "next")]
+        subprocess.run([*command, "build", "--webpack"], cwd=directory, env=env, timeout=300, check=True)
+        server = Process([*command, "start", "-H", LOOPBACK, "-p", str(port)], env, directory, directory / "next.log")
+        try:
+            server.wait_line(".*Ready in")
+            yield f"http://{LOOPBACK}:{port}", backend_port
+        finally:
+            server.terminate()
+
+
 @pytest.fixture
-def example(example_dir: Path) -> Iterator[Example]:
+def token_ttl_s() -> int:
+    """Return a lifetime that outlasts a test, so that an expiry cannot pass for a revocation."""
+    return 3600
+
+
+@pytest.fixture
+def example(example_dir: Path, nextjs: tuple[str, int], token_ttl_s: int) -> Iterator[Example]:
     """Start the example with its own cluster."""
-    base_port = free_base_port(3, ports_per_node=5)  # The gateway takes the fifth port.
-    with examples.launch_example(example_dir, {"CHAT_PAUSE": "0.05"}, "--nodes=3", f"--base-port={base_port}") as run:
-        yield Example(*run)
+    url, backend_port = nextjs
+    base_port = free_base_port(3, ports_per_node=6, shards=2)  # The gateway takes the sixth port.
+    env = {"PORT": str(backend_port), "CHAT_PAUSE": "0.05", "CHAT_TOKEN_TTL": str(token_ttl_s)}
+    env |= {"OPENAI_API_KEY": "", "OPENAI_BASE_URL": ""}  # Never call the model of the developer who runs the test.
+    with examples.launch_example(example_dir, env, "--nodes=3", "--shards=2", f"--base-port={base_port}") as run:
+        yield Example(run[0], url)
 
 
 @contextlib.asynccontextmanager
-async def new_chat(url: str, frontend: str, directory: Path) -> AsyncIterator[tuple[Browser, Tab]]:
-    """Start a browser, and open a new chat from the landing page."""
-    async with running_browser(directory, "--window-size=1040,760", "--ignore-certificate-errors") as browser:
+async def logged_in(url: str, user: str, directory: Path) -> AsyncIterator[tuple[Browser, Tab]]:
+    """Start a browser with its own cookies, and log in."""
+    (directory / user).mkdir()
+    async with running_browser(directory / user, "--window-size=1280,820") as browser:
         tab = await browser.open_tab()
         await tab.navigate(url)
-        button = f"document.querySelector('.landing [formaction*={frontend}]')"
-        await tab.wait_until(button)
-        await save_screenshot(tab, "landing")
-        await tab.evaluate(f"{button}.click()")
-        await tab.wait_until(IS_IDLE)
+        await log_in(tab, user)
         yield browser, tab
 
 
-async def duplicate(browser: Browser, tab: Tab) -> Tab:
-    """Open the page of ``tab`` in a new tab, which stays visible and therefore keeps its live reads open."""
-    other = await browser.open_tab()
-    await other.navigate(await tab.evaluate("location.href"))
-    await other.wait_until("document.querySelector('footer')")
-    return other
+async def log_in(tab: Tab, user: str) -> None:
+    await tab.wait_until(SHOWS_LOGIN)
+    await save_screenshot(tab, "login")
+    await submit(tab, ".login", user=user, password=PASSWORDS[user])
+    await tab.wait_until(IS_IDLE)
 
 
-async def reload(tab: Tab) -> None:
-    await tab.evaluate("window.isStale = true; location.reload()")
-    await tab.wait_until("!window.isStale && document.querySelector('footer')")
+async def click(tab: Tab, selector: str) -> None:
+    await tab.evaluate(f"document.querySelector('{selector}').click()")
 
 
-async def set_hidden(tab: Tab, *, is_hidden: bool) -> None:
-    """Simulate a switch between tabs. The official client pauses its reads while its tab is hidden."""
-    descriptor = json.dumps({"value": is_hidden, "configurable": True})
-    await tab.evaluate(f"Object.defineProperty(document, 'hidden', {descriptor}) && null")
-    await tab.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+async def submit(tab: Tab, form: str, **fields: str) -> None:
+    for name, text in fields.items():
+        await tab.evaluate(f"document.querySelector('{form} [name={name}]').focus()")
+        await tab.call("Input.insertText", text=text)
+    await click(tab, f"{form} button")
 
 
 async def send_message(tab: Tab, text: str) -> None:
     await tab.wait_until(IS_IDLE)
-    await tab.evaluate("document.querySelector('input').focus()")
-    await tab.call("Input.insertText", text=text)
-    await tab.evaluate("document.querySelector('footer form button').click()")
+    await submit(tab, "footer form", text=text)
 
 
-async def expect_answer(tabs: Sequence[Tab], questions: list[str]) -> None:
-    """Wait until each tab shows these questions, a complete answer to the last one, and no error."""
-    for tab in tabs:
-        is_answered = f"{ANSWERS}.at(-1) === {json.dumps(ANSWER)} && {texts('.tool')}.length === {len(questions)}"
-        await tab.wait_until(f"{is_answered} && {IS_IDLE}")
-        assert await tab.evaluate(QUESTIONS) == questions
-        assert await tab.evaluate(ERRORS) == []
-        assert MODEL["REASONING"] in (await tab.evaluate(texts(".reasoning")))[-1]
-        assert re.fullmatch(r'search_chats \{"query":.*\}\{"titles":.*\}', (await tab.evaluate(texts(".tool")))[-1])
+async def duplicate(browser: Browser, tab: Tab) -> Tab:
+    """Open the page of ``tab`` in a new tab."""
+    other = await browser.open_tab()
+    await load(other, await tab.evaluate("location.href"))
+    return other
+
+
+async def load(tab: Tab, url: str | None = None) -> None:
+    """Load a chat page. By default, reload the current one."""
+    await tab.evaluate("window.isStale = true")
+    await tab.navigate(url or await tab.evaluate("location.href"))
+    await tab.wait_until("!window.isStale && document.querySelector('footer')")
+
+
+async def expect(tab: Tab, expression: str, value: object) -> None:
+    await tab.wait_until(f"JSON.stringify({expression}) === JSON.stringify({json.dumps(value)})")
+
+
+async def expect_growth(tab: Tab, length: str) -> None:
+    """Wait for ten separate increases of a length. A proxy that buffers would deliver the text in a few blocks."""
+    for _ in range(10):
+        await tab.wait_until(f"{length} > {await tab.evaluate(length)}")
+
+
+async def expect_answer(tab: Tab, questions: list[str]) -> None:
+    """Wait until the tab shows these questions, a complete answer to the last one, and no error."""
+    await expect(tab, f"[{QUESTIONS}, {ANSWERS}.at(-1), {ERRORS}, {IS_IDLE}]", [questions, ANSWER.strip(), [], True])
+
+
+async def fetch_json(tab: Tab, url: str) -> Any:
+    return await tab.evaluate(f"fetch('{url}').then((response) => response.json())")
+
+
+async def fetch_status(tab: Tab, url: str, **options: Any) -> int:
+    return int(await tab.evaluate(f"fetch('{url}', {json.dumps(options)}).then((response) => response.status)"))
+
+
+async def get_chat_id(tab: Tab) -> str:
+    return str(await tab.evaluate("new URLSearchParams(location.search).get('chat')"))
+
+
+async def get_read_url(tab: Tab) -> str:
+    """Return the URL of the tab's chat on the gateway, with a new token."""
+    session = await fetch_json(tab, "/api/session")
+    return f"{session['url']}/v1/stream/{session['prefix']}{await get_chat_id(tab)}?access_token={session['token']}"
 
 
 async def save_screenshot(tab: Tab, name: str) -> None:
@@ -131,139 +192,163 @@ async def save_screenshot(tab: Tab, name: str) -> None:
         await asyncio.to_thread((SCREENSHOTS / f"{name}.png").write_bytes, await tab.screenshot())
 
 
-@each_frontend
-async def test_killed_backend_shows_error_in_every_tab_and_next_message_works(
-    frontend: str, example: Example, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    async with new_chat(example.url, frontend, tmp_path) as (browser, first):
-        tabs = [first, *[await duplicate(browser, first) for _ in range(TAB_COUNT - 2)]]
+def test_backend_has_at_most_150_lines() -> None:
+    assert len((examples.EXAMPLES / "ai-chat" / "app.py").read_text().splitlines()) <= 150
+
+
+async def test_answer_survives_reload_and_leader_failure_until_stopped(example: Example, tmp_path: Path) -> None:
+    async with logged_in(example.url, "alice", tmp_path) as (browser, first):
+        await save_screenshot(first, "welcome")
         await send_message(first, LONG_QUESTION)
-        tabs.append(await duplicate(browser, first))  # This tab joins mid-response.
-        for tab in tabs:
-            await tab.wait_until(f"{WORD_COUNT} >= 10")
-
-        backend = example.printed_pid("backend")
-        kill(backend)
-        killed_at = time.monotonic()
-        await asyncio.gather(*(tab.wait_until(f"{ERRORS}.length && {IS_IDLE}") for tab in tabs))
-        delay_s = time.monotonic() - killed_at
-        with capsys.disabled():
-            print(f"\n{frontend}: all {len(tabs)} tabs showed the error {delay_s:.2f} s after kill -9")
-        shown = [await tab.evaluate(f"[{ANSWERS}, {ERRORS}]") for tab in tabs]
-        assert shown == [shown[0]] * len(tabs)
-        assert "interrupted" in shown[0][1][0]
-        await save_screenshot(first, f"{frontend}-error")
-
-        await asyncio.to_thread(wait_for_exit, [backend])
-        example.process.write_stdin("\n")
-        await asyncio.to_thread(example.process.wait_line, "open http")
-        await reload(tabs[1])
-        await tabs[1].wait_until(f"JSON.stringify([{ANSWERS}, {ERRORS}]) === JSON.stringify({json.dumps(shown[0])})")
-        await send_message(first, QUESTION)
-        await expect_answer(tabs, [LONG_QUESTION, QUESTION])
-
-
-@each_frontend
-async def test_response_survives_reload_and_leader_failure(frontend: str, example: Example, tmp_path: Path) -> None:
-    async with new_chat(example.url, frontend, tmp_path) as (browser, first):
-        await send_message(first, QUESTION)
-        await first.wait_until(f"{WORD_COUNT} >= 5")
-        await reload(first)
-        await first.wait_until(f"{WORD_COUNT} >= 10")
-        leader = example.printed_pid("leader")
-        kill(leader)
-        await set_hidden(first, is_hidden=True)
-        await expect_answer([await duplicate(browser, first)], [QUESTION])
-        await set_hidden(first, is_hidden=False)
-        await expect_answer([first], [QUESTION])
-        await asyncio.to_thread(example.process.wait_line, r"n\d is now the leader")
-        assert example.printed_pid("leader") != leader
-        await first.wait_until(f"{texts('nav [aria-current] span')}[0] === '{QUESTION}'")
-        await save_screenshot(first, frontend)
-
-
-@each_frontend
-async def test_history_shows_newest_turns_and_earlier_ones_on_request(
-    frontend: str, example: Example, tmp_path: Path
-) -> None:
-    questions = ["Please fail", QUESTION]
-    async with new_chat(example.url, frontend, tmp_path) as (_, tab):
-        await send_message(tab, questions[0])
-        await tab.wait_until(f"{ERRORS}.length")
-        await send_message(tab, questions[1])
-        await expect_answer([tab], questions)
-        await tab.evaluate("history.replaceState(null, '', '?turns=1')")
-        await reload(tab)
-        await expect_answer([tab], questions[1:])
-        await tab.evaluate("document.querySelector('.earlier').click()")
-        await expect_answer([tab], questions)
-        assert await tab.evaluate(texts(".earlier")) == []
-
-
-async def test_response_that_finishes_between_history_and_resume_is_shown(example: Example, tmp_path: Path) -> None:
-    hold_requests_after_history = """
-        const send = fetch, gate = new Promise((resolve) => (window.release = resolve))
-        window.fetch = async (...request) => {
-            const response = await send(...request)
-            if (String(request[0]).includes("tail=")) await (window.isHeld = gate)
-            return response
-        }"""
-    async with new_chat(example.url, "vercel", tmp_path) as (browser, first):
+        await expect_growth(first, ANSWER_LENGTH)
+        await load(first)
+        await expect_growth(first, ANSWER_LENGTH)
+        await example.kill("leader")
         second = await duplicate(browser, first)
-        await second.call("Page.enable")
-        await second.call("Page.addScriptToEvaluateOnNewDocument", source=hold_requests_after_history)
+        await expect_growth(second, ANSWER_LENGTH)
+
+        await click(second, "footer form button")
+        for tab in (first, second):
+            await expect(tab, f"[{IS_IDLE}, {RUN_STATUSES}, {ERRORS}]", [True, ["stopped"], []])
+        (answer,) = await first.evaluate(ANSWERS)
+        assert (ANSWER * 50).startswith(answer)
+        assert await second.evaluate(ANSWERS) == [answer]
+        await load(first)
+        await expect(first, f"[{ANSWERS}, {TITLES}]", [[answer], [LONG_QUESTION]])
+
+
+@pytest.mark.parametrize("token_ttl_s", [1])
+async def test_dashboard_replaces_expired_token(example: Example, tmp_path: Path) -> None:
+    async with logged_in(example.url, "alice", tmp_path) as (_, tab):
+        await send_message(tab, LONG_QUESTION)
+        await expect_growth(tab, RUN_LENGTH)
+        url = await get_read_url(tab)  # This token expires no earlier than the dashboard's.
+        assert await fetch_status(tab, url) == 200
+        await asyncio.to_thread(wait_until, lambda: httpx.head(url).status_code == 401, "the token did not expire")
+        await expect_growth(tab, RUN_LENGTH)
+        await click(tab, "footer form button")
+        await expect(tab, f"[{IS_IDLE}, {RUN_STATUSES}, {ERRORS}]", [True, ["stopped"], []])
+        assert await tab.evaluate(RUN_LENGTH) == await tab.evaluate(ANSWER_LENGTH) + 1  # The chat trims the last space.
+
+
+async def test_logout_ends_session_tokens_and_live_reads(example: Example, tmp_path: Path) -> None:
+    async with logged_in(example.url, "alice", tmp_path) as (browser, first), httpx.AsyncClient() as thief:
         await send_message(first, LONG_QUESTION)
-        await first.wait_until(f"{WORD_COUNT} >= 10")
-        await second.call("Page.reload")
-        await second.wait_until("window.isHeld")
-        await first.evaluate("document.querySelector('footer form button').click()")  # Stop.
-        await first.wait_until(IS_IDLE)
-        await second.evaluate("release()")
-        await second.wait_until(f"{ANSWERS}[0] === {json.dumps((await first.evaluate(ANSWERS))[0])} && {IS_IDLE}")
+        await expect_growth(first, ANSWER_LENGTH)
+        second = await duplicate(browser, first)
+        url = await get_read_url(first)
+        (cookie,) = (await first.call("Network.getCookies"))["cookies"]
+        thief.cookies.set(cookie["name"], cookie["value"])
+        assert (await thief.get(f"{example.url}/api/session")).status_code == 200
+
+        async with thief.stream("GET", f"{url}&offset=-1&live=sse", timeout=None) as live_read:
+            assert live_read.status_code == 200
+            await click(first, ".account button")
+            async with asyncio.timeout(TIMEOUT_S):  # The read would otherwise last for a minute.
+                with contextlib.suppress(httpx.RemoteProtocolError, httpx.ReadError):
+                    await live_read.aread()
+        assert (await thief.get(url)).status_code == 401
+        for path in ("session", "chat", "chat/1", "chat/1/stream"):
+            assert (await thief.get(f"{example.url}/api/{path}")).status_code == 401
+        for path in ("chat", "chat/1/stop", "tasks"):
+            assert (await thief.post(f"{example.url}/api/{path}", json={})).status_code == 401
+
+        await second.wait_until(SHOWS_LOGIN)
+        await submit(second, ".login", user="alice", password=PASSWORDS["bob"])
+        await expect(second, ERRORS, ["The user name or the password is wrong."])
+        await log_in(first, "alice")
+        await expect_growth(first, RUN_LENGTH)
 
 
-@each_frontend
-def test_stop_cancels_response_in_all_tabs_with_auth(frontend: str, example_dir: Path, tmp_path: Path) -> None:
-    secure_dir = tmp_path / "secure"
-    assert main.main(["secure", str(secure_dir)]) == 0
-    key = tomllib.loads((secure_dir / "auth.toml").read_text())["signing"]["keys"][0]
-    cluster = LocalCluster(tmp_path / "cluster", config=str(secure_dir / "node.toml"))
-    env = {
-        "DURABLE_STREAMS_URL": cluster.url.replace("http:", "https:"),
-        "DURABLE_STREAMS_TOKEN": tokens.mint(key, allow=["all:*"], ttl_s=600),
-        "DURABLE_STREAMS_CA": str(secure_dir / "ca.crt"),
-        "CHAT_READ_TOKEN": tokens.mint(key, allow=["read:chats/", "read:responses/", "read:sessions/"], ttl_s=600),
-    }
+async def test_user_cannot_read_stop_or_change_chat_of_other_user(example: Example, tmp_path: Path) -> None:
+    async with (
+        logged_in(example.url, "alice", tmp_path) as (_, alice),
+        logged_in(example.url, "bob", tmp_path) as (_, bob),
+    ):
+        await send_message(alice, LONG_QUESTION)
+        await expect_growth(alice, ANSWER_LENGTH)
+        chat_id = await get_chat_id(alice)
+        api = f"/api/chat/{chat_id}"
+        response_id = (await fetch_json(alice, api))["messages"][-1]["metadata"]["responseId"]
 
-    async def scenario(url: str) -> None:
-        async with new_chat(url, frontend, tmp_path) as (browser, first):
-            await send_message(first, LONG_QUESTION)
-            second = await duplicate(browser, first)
-            await second.wait_until(f"{WORD_COUNT} >= 10 && {texts('nav span')}.length")
-            await second.evaluate("document.querySelector('footer form button').click()")
-            for tab in (first, second):
-                await tab.wait_until(IS_IDLE)
-                assert await tab.evaluate(ERRORS) == []
-            assert await first.evaluate(ANSWERS) == await second.evaluate(ANSWERS)
+        assert await fetch_json(bob, "/api/chat") == []
+        assert (await fetch_json(bob, api))["messages"] == []
+        assert await fetch_status(bob, f"{api}/stream") == 204
+        for target in (response_id, f"../../../../alice/chats/{chat_id}/-/{response_id}"):
+            assert await fetch_status(bob, f"{api}/stop?response_id={quote(target)}", method="POST") < 500
 
-    with running(cluster), examples.serve_example(example_dir, cluster, env) as url:
-        asyncio.run(scenario(url))
+        for tab, status in ((alice, 200), (bob, 403)):
+            session = await fetch_json(tab, "/api/session")
+            root, token = f"{session['url']}/v1/stream/", session["token"]
+            for path in (chat_id, f"{chat_id}/-/{response_id}"):
+                url = f"{root}tenants/alice/chats/{path}"
+                assert await fetch_status(tab, f"{url}?access_token={token}") == status
+                assert await fetch_status(tab, url) == 401
+            follow = f"""import('{session["url"]}/durable-streams.js')
+                .then((module) => module.connect({{ url: '{root}', token: () => '{token}' }}))
+                .then((connection) => connection.follow('tenants/alice/chats/').next())
+                .then(() => 200, (error) => error.status)"""
+            assert await tab.evaluate(follow) == status
+
+        await load(bob, await alice.evaluate("location.href"))
+        await send_message(bob, QUESTION)
+        await expect_answer(bob, [QUESTION])
+        await expect(bob, f"[{TITLES}, {RUN_STATUSES}]", [[QUESTION], ["finished"]])
+        await load(alice)
+        await expect_growth(alice, ANSWER_LENGTH)
+        await expect(alice, f"[{QUESTIONS}, {RUN_STATUSES}]", [[LONG_QUESTION], ["running"]])
 
 
-async def test_openai_client_gets_tool_result_and_pages_show_its_events(example_dir: Path, tmp_path: Path) -> None:
-    prompts: list[list[dict[str, Any]]] = []
+async def test_killed_backend_fails_its_runs_and_agent_retries_after_restart(example: Example, tmp_path: Path) -> None:
+    task = "Write a long report on Raft"
+    async with logged_in(example.url, "alice", tmp_path) as (_, tab):
+        await submit(tab, ".agent form", text=task)
+        await send_message(tab, LONG_QUESTION)
+        await expect_growth(tab, ANSWER_LENGTH)
+        await expect(tab, RUN_STATUSES, ["running", "running"])
 
-    async def respond(request: web.Request) -> web.Response:
-        prompts.append((await request.json())["input"])
-        events = [f"data: {json.dumps(event)}\n\n" async for event in MODEL["call_script"](prompts[-1])]
-        return web.Response(text="".join(events), content_type="text/event-stream")
+        await example.kill("backend")
+        await expect(tab, RUN_STATUSES, ["failed", "failed"])
+        await tab.wait_until(f"{ERRORS}.length && {IS_IDLE}")
+        await save_screenshot(tab, "error")
+        (shown,) = await tab.evaluate(ANSWERS)
 
-    provider = web.Application()
-    provider.router.add_post("/responses", respond)
-    async with TestServer(provider) as server:
-        env = {"OPENAI_API_KEY": "none", "OPENAI_BASE_URL": str(server.make_url("/"))}
-        with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (_, url):
-            async with new_chat(url, "vercel", tmp_path) as (_, tab):
+        await example.restart_backend()
+        await load(tab)
+        await tab.wait_until(f"{ERRORS}[0]?.includes('interrupted')")
+        (stored,) = await tab.evaluate(ANSWERS)
+        assert stored.startswith(shown)
+        await send_message(tab, QUESTION)
+        await expect_answer(tab, [LONG_QUESTION, QUESTION])
+
+        await expect(tab, texts(".running .title"), [task])
+        await click(tab, ".running")
+        await expect(tab, QUESTIONS, [task])
+        await expect_growth(tab, ANSWER_LENGTH)
+
+
+async def test_agent_runs_tasks_in_order_while_user_chats(example: Example, tmp_path: Path) -> None:
+    tasks = ["Draft the release notes", "Write a long report on Raft"]
+    async with logged_in(example.url, "alice", tmp_path) as (_, tab):
+        for task in tasks:
+            await submit(tab, ".agent form", text=task)
+            await expect(tab, "document.querySelector('.agent input').value", "")
+        await expect(tab, RUN_STATUSES, ["running", "finished"])
+        await send_message(tab, QUESTION)
+        await expect_answer(tab, [QUESTION])
+        await expect(tab, TITLES, [QUESTION, *reversed(tasks)])
+        await save_screenshot(tab, "chat")
+
+
+async def test_single_node_calls_configured_model_server(example_dir: Path, tmp_path: Path) -> None:
+    async with running_llm() as model:
+        env = {"OPENAI_API_KEY": "", "OPENAI_BASE_URL": f"{model.url}/3/v1"}
+        with examples.launch_example(example_dir, env, f"--base-port={free_base_port(1)}") as (process, url):
+            async with logged_in(url, "bob", tmp_path) as (_, tab):
                 await send_message(tab, QUESTION)
-                await expect_answer([tab], [QUESTION])
-    assert [item.get("type") for item in prompts[-1]] == [None, "function_call", "function_call_output"]
+                await expect(tab, f"[{ANSWERS}, {IS_IDLE}]", [["t0 t1 t2"], True])
+                await click(tab, ".regenerate")
+                await expect(tab, f"[{ANSWERS}, {RUN_STATUSES}]", [["t0 t1 t2"], ["finished", "finished"]])
+            process.terminate()
+            assert "Traceback" not in process.stderr, process.stderr
+        assert model.request_count == 2

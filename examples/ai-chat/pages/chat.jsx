@@ -1,74 +1,57 @@
-// The messages and the input box. The two libraries name the parts of a message differently, so both names appear.
-import { useState } from "react"
+// One chat, with the AI SDK's default transport. It talks only to the backend.
+import { useChat } from "@ai-sdk/react"
+import { chatPath, post } from "./api.js"
 
 const SUGGESTIONS = ["Will this answer survive a reload?", "Give me a long answer", "Please fail halfway"]
 
-function Part({ part }) {
-  const text = part.text ?? part.content
-  if (part.type === "text") return <p className="text">{text.trim()}</p>
-  if (part.type === "reasoning" || part.type === "thinking") {
-    return (
-      <details className="reasoning" open>
-        <summary>Reasoning</summary>
-        {text}
-      </details>
-    )
-  }
-  if (!part.type.startsWith("tool-") || part.type === "tool-result") return null // The call also has the result.
-  return (
-    <div className="tool">
-      <div>
-        <b>{part.name ?? part.type.slice("tool-".length)}</b> {JSON.stringify(part.input) ?? part.arguments}
-      </div>
-      <output>{part.errorText ?? JSON.stringify(part.output) ?? "No result yet"}</output>
-    </div>
-  )
-}
+export function Chat({ id, initialMessages }) {
+  const { messages, sendMessage, regenerate, status, error } = useChat({ id, messages: initialMessages, resume: true })
+  const isBusy = status === "submitted" || status === "streaming"
+  const responseId = messages.at(-1)?.metadata?.responseId
+  // The hook's own `stop` would only disconnect this tab.
+  const stop = () => post(`${chatPath(id)}/stop?response_id=${responseId}`)
 
-export function Conversation({ messages, isBusy, error, send, stop, earlierUrl }) {
-  const [draft, setDraft] = useState("")
   function submit(event) {
     event.preventDefault()
-    if (isBusy || !draft.trim()) return
-    send(draft)
-    setDraft("")
+    if (isBusy) return
+    sendMessage({ text: event.target.elements.text.value })
+    event.target.reset()
   }
+
   return (
-    <>
+    <main>
       <div className="scroller">
-        <section>
-          {earlierUrl && (
-            <a className="earlier" href={earlierUrl}>
-              Show earlier messages
-            </a>
-          )}
-          {messages.map((message) => (
-            <article key={message.id} className={message.role}>
-              {message.parts.map((part, index) => (
-                <Part key={index} part={part} />
-              ))}
-            </article>
-          ))}
-          {error && <p role="alert">{error}</p>}
-        </section>
+        {messages.length === 0 ? (
+          <Welcome />
+        ) : (
+          <section>
+            {messages.map((message) => (
+              <article key={message.id} className={message.role}>
+                {message.parts.map((part, index) => (
+                  <Part key={index} part={part} />
+                ))}
+              </article>
+            ))}
+            {error && <p role="alert">{error.message}</p>}
+            {!isBusy && (
+              <button className="regenerate" onClick={() => regenerate()}>
+                Regenerate
+              </button>
+            )}
+          </section>
+        )}
       </div>
       <footer>
         {!isBusy &&
           SUGGESTIONS.map((text) => (
-            <button key={text} onClick={() => send(text)}>
+            <button key={text} onClick={() => sendMessage({ text })}>
               {text}
             </button>
           ))}
-        <form onSubmit={submit}>
-          <input
-            value={draft}
-            onChange={(event) => setDraft(event.target.value)}
-            placeholder="Send a message"
-            aria-label="Message"
-            autoFocus
-          />
+        <form className="composer" onSubmit={submit}>
+          <input name="text" placeholder="Send a message" aria-label="Message" autoComplete="off" required autoFocus />
           {isBusy ? (
-            <button key="stop" type="button" onClick={stop}>
+            <button key="stop" type="button" onClick={stop} disabled={!responseId}>
               Stop
             </button>
           ) : (
@@ -76,6 +59,40 @@ export function Conversation({ messages, isBusy, error, send, stop, earlierUrl }
           )}
         </form>
       </footer>
-    </>
+    </main>
+  )
+}
+
+function Part({ part }) {
+  if (part.type === "text") return <p className="text">{part.text.trim()}</p>
+  if (part.type !== "reasoning") return null
+  return (
+    <details className="reasoning" open>
+      <summary>Reasoning</summary>
+      {part.text}
+    </details>
+  )
+}
+
+function Welcome() {
+  return (
+    <section className="welcome">
+      <h1>Try to break this chat</h1>
+      <p>Durable streams are its only database. Ask for a long answer, and then:</p>
+      <ol>
+        <li>
+          <b>Reload the page</b> The answer continues, and the model is not called again.
+        </li>
+        <li>
+          <b>Start another chat</b> The answer continues without its page. Watch it under Runs.
+        </li>
+        <li>
+          <b>Kill the backend</b> The terminal has the command. Within seconds, the cluster marks the run as failed.
+        </li>
+        <li>
+          <b>Log out</b> Every tab loses access. Log in as the other user, and you see none of this.
+        </li>
+      </ol>
+    </section>
   )
 }

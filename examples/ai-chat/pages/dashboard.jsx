@@ -1,0 +1,87 @@
+// The user's runs. One request reads them all directly from the cluster, so they update while the backend is down.
+import { useEffect, useState } from "react"
+import { get, pageUrl, post } from "./api.js"
+
+const FINAL_STATUSES = { finish: "finished", abort: "stopped", error: "failed" }
+const PREVIEW_LENGTH = 90
+
+async function followRuns({ url, prefix }, onChange, signal) {
+  const origins = url.split(",")
+  const { connect } = await import(`${origins[0]}/durable-streams.js`)
+  const { follow } = connect({
+    url: origins.map((origin) => `${origin}/v1/stream/`),
+    token: async () => (await get("/session")).token, // This is called again when the token expires or is revoked.
+  })
+  const runs = new Map()
+  for await (const { type, path, data } of follow(prefix, { signal })) {
+    // Each run is a stream of the AI SDK's chunks, at CHAT_ID/-/RESPONSE_ID.
+    const [chatId, id] = path?.slice(prefix.length).split("/-/") ?? []
+    if (!id) continue
+    if (type === "created") runs.set(id, { id, chatId, status: "running", text: "" })
+    if (type === "data") runs.set(id, data.reduce(applyChunk, runs.get(id)))
+    if (type === "deleted") runs.delete(id)
+    onChange([...runs.values()].reverse())
+  }
+}
+
+function applyChunk(run, chunk) {
+  if (chunk.type === "text-delta") return { ...run, text: run.text + chunk.delta }
+  return { ...run, status: FINAL_STATUSES[chunk.type] ?? run.status }
+}
+
+export function Dashboard({ session, chats }) {
+  const [runs, setRuns] = useState([])
+  const [error, setError] = useState()
+  useEffect(() => {
+    const controller = new AbortController()
+    followRuns(session, setRuns, controller.signal).catch(setError)
+    return () => controller.abort()
+  }, [session])
+  // The runs have the order of the chat list. A chat that is not listed yet comes first.
+  const position = (run) => chats.findIndex((chat) => chat.id === run.chatId)
+  return (
+    <aside className="dashboard">
+      <h2>
+        Runs <small>{runs.filter((run) => run.status === "running").length} running</small>
+      </h2>
+      <div className="runs">
+        {error && <p role="alert">{error.message}</p>}
+        {runs.length === 0 && <small>Your answers appear here while they are being written.</small>}
+        {runs
+          .toSorted((a, b) => position(a) - position(b))
+          .map((run) => (
+            <Run key={run.id} {...run} title={chats[position(run)]?.title} />
+          ))}
+      </div>
+      <TaskForm />
+    </aside>
+  )
+}
+
+function Run({ chatId, title, status, text }) {
+  return (
+    <a className={`run ${status}`} href={pageUrl(chatId)}>
+      <span className="title">{title || "New chat"}</span>
+      <small>
+        <b>{status}</b> · {chatId.startsWith("task-") ? "agent" : "chat"} · <data>{text.length}</data> characters
+      </small>
+      <p>{text.length > PREVIEW_LENGTH ? text.slice(-PREVIEW_LENGTH).replace(/^\S* /, "… ") : text}</p>
+    </a>
+  )
+}
+
+function TaskForm() {
+  const [error, setError] = useState()
+  const queue = (form) => post("/tasks", Object.fromEntries(form)).then(() => setError(undefined), setError)
+  return (
+    <div className="agent">
+      <h2>Background agent</h2>
+      <small>It works through your tasks in order, and retries after a crash.</small>
+      {error && <p role="alert">{error.message}</p>}
+      <form className="composer" action={queue}>
+        <input name="text" placeholder="Describe a task" aria-label="Task" autoComplete="off" required />
+        <button>Queue</button>
+      </form>
+    </div>
+  )
+}
