@@ -55,6 +55,8 @@ async def call_agent_model(messages: list[Any], _info: object) -> AsyncIterator[
     parts = [part for message in messages for part in message.parts]
     calls, results = ([p.tool_call_id for p in parts if p.part_kind == kind] for kind in ("tool-call", "tool-return"))
     assert calls == results, "a provider requires one result for each call"
+    # pydantic-ai adds a note to the prompt if an earlier call names a tool that the request does not define.
+    parts = [part for part in parts if not str(getattr(part, "content", "")).startswith("<system>")]
     behavior = "text"
     if parts[-1].part_kind == "user-prompt":
         content = parts[-1].content
@@ -114,7 +116,7 @@ async def main(listener_fd: str, url: str, address: str, key: str) -> None:
     async with (
         Client(address, token=token) as client,
         ChatSessions(client, flush_interval_s=0.005, lease_duration_s=30) as sessions,
-        contextlib.aclosing(ReadProxy(url, is_own_stream, headers={"authorization": f"Bearer {token}"})) as proxy,
+        contextlib.aclosing(ReadProxy(url, is_own_stream, token=token)) as proxy,
     ):
         app = make_app(sessions, key)
         app.mount("/streams", proxy)

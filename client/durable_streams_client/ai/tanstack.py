@@ -4,6 +4,7 @@ A request is stored with the start of its response in one conditional append. Re
 processes, and a chat has at most one response in flight. ``docs/reference/tanstack-ai.md`` has the rules.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Sequence
 from http import HTTPStatus
@@ -30,6 +31,7 @@ from durable_streams_client.errors import (
     LeaseExpiredError,
     OffsetMismatchError,
     OutcomeUnknownError,
+    OverloadedError,
     ProducerFencedError,
     StreamNotFoundError,
 )
@@ -87,7 +89,7 @@ class ChatSessions(ChatBackend):
         old_title = log.title
         sink = _AgUiSink(stream, chat_id, self._producer_config, self._lease_duration_s, self._format_expiry())
         try:
-            await sink.producer.acquire_lease()
+            await sink.acquire_lease()
             await self._store_request(stream, log, body, sink.producer.id)
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
@@ -194,9 +196,10 @@ class ChatSessions(ChatBackend):
         """Take over the lease of the response in flight, and then end what its writer has left open."""
         response_id = log.open_items.response_id
         lease = WriterLease(self._lease_duration_s, encode_chunks(log.open_items.stop_events()))
+        config = ProducerConfig(delivery_timeout_s=WRITE_TIMEOUT_S)
         try:
             # Concurrent stop requests share this producer, so the cluster stores only one of their batches.
-            async with stream.producer(response_id, epoch=STOP_EPOCH, lease=lease) as producer:
+            async with stream.producer(response_id, epoch=STOP_EPOCH, config=config, lease=lease) as producer:
                 await _catch_up(stream, log)  # The writer could append until it was fenced.
                 if log.open_items.response_id == response_id:
                     await producer.release_lease(*map(encode_chunk, log.open_items.stop_events()))
@@ -247,6 +250,13 @@ class _AgUiSink:
         lease = WriterLease(lease_duration_s, encode_chunks([marker(RESPONSE_ENDED, response_id)]))
         self.producer = stream.producer(response_id, config=config, lease=lease)
         self._writer = ChunkWriter(self.producer)
+
+    async def acquire_lease(self) -> None:
+        """Wait briefly for the lease. If a quota is exhausted, the producer itself would retry for an hour."""
+        try:
+            await asyncio.wait_for(self.producer.acquire_lease(), WRITE_TIMEOUT_S)
+        except TimeoutError:
+            raise OverloadedError("the cluster did not grant the response's lease", WRITE_TIMEOUT_S) from None
 
     async def update_final_message(self) -> None:
         """Make the expiry of the lease end all open items with an error."""

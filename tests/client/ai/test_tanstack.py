@@ -4,12 +4,13 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
 from starlette.responses import Response
 
-from durable_streams_client import Client
+from durable_streams_client import Client, tokens
 from durable_streams_client.ai import ChatSessions, ag_ui_run_input
 from durable_streams_client.ai.ag_ui import RESPONSE_ENDED
 from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT
@@ -17,7 +18,7 @@ from durable_streams_client.errors import OutcomeUnknownError
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from tests.client.ai.apps import FakeResponse, chat_client
-from tests.support.server_process import Server
+from tests.support.server_process import Server, running_server
 
 pytestmark = [pytest.mark.integration, pytest.mark.loop("asyncio", timeout_s=60)]
 
@@ -290,6 +291,18 @@ async def test_invalid_request_and_stop_do_not_create_chat(server: Server) -> No
         await chat.stop("unknown")
         assert await chat.messages() == []
         assert [listed async for listed in chat.client.list(chat.stream.path)] == []
+
+
+async def test_exhausted_quota_yields_429(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("durable_streams_client.ai.tanstack.WRITE_TIMEOUT_S", 0.2)
+    key, auth_file = "k" * 40, tmp_path / "auth.toml"
+    auth_file.touch(0o600)
+    auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = "100B"\n')
+    with running_server("--in-memory", "--auth-file", str(auth_file)) as node:
+        async with Client(node.url, token=tokens.mint(key, allow=["all:tenants/"])) as client:
+            chat = Chat(client, "ann", ChatSessions(client))
+            assert (await chat.history())["messages"] == []
+            assert (await chat.post({"messages": [USER_MESSAGE]})).status_code == 429
 
 
 async def test_drops_raw_events_and_repeated_content(server: Server) -> None:

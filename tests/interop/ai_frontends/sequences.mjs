@@ -175,7 +175,7 @@ function act(tab, action, text, pick) {
     client.setMessagesManually([...messages.slice(0, length), ...added])
   }
   if (action === "lag") return tab.lag()
-  if (action === "stop") return pick([true, false]) ? client.stop() : tab.stop()
+  if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop()
   // TanStack AI refuses a new message until the user has answered the approval of a client tool.
   if (approval && (action === "approve" || (action === "send" && approval.canResolve))) {
     const approved = pick([true, false])
@@ -194,8 +194,10 @@ async function runSequence(seed, trace) {
   const chat = new Chat(`${isAgent ? "agent" : "model"} ä%41?#${seed}`, `user${seed}`)
   // The official transport sends neither tools nor approvals, and its page must reload after a conflict.
   const isOfficial = seed % 5 === 4
+  // The library's own `stop` disables client tools and approvals in its tab, and does not tell the connection.
+  chat.usesLibraryStop = seed % 10 === 3
   const behaviors = [...BEHAVIORS, ...HANGING_BEHAVIORS, ...(isAgent ? AGENT_BEHAVIORS : [])].filter(
-    (name) => !isOfficial || !/client_tool$|approval/.test(name),
+    (name) => !(isOfficial || chat.usesLibraryStop) || !/client_tool$|approval/.test(name),
   )
   const open = async (index) => new Tab(chat, index, isOfficial && (await chat.get(chat.path)))
   const tabs = [await open(0), await open(1)]
