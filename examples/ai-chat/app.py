@@ -21,6 +21,8 @@ MODEL = os.environ.get("OPENAI_MODEL", "gpt-5-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
 LOGIN_TTL_S = 24 * 3600
+AGENT_COUNT = 4
+WAKE_STREAM = "wakes/agents"
 
 client = Client(
     os.environ["DURABLE_STREAMS_TARGET"],
@@ -44,14 +46,20 @@ async def run_task(work: WorkItem) -> None:
         await chats.send(task["id"], task["text"], generate, tenant=task["user"], message_id=task["id"])
 
 
+async def run_agent() -> None:
+    async with client.worker(WAKE_STREAM) as worker:
+        await worker.run(run_task)
+
+
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    async with client, chats:
-        subscription = client.subscription("chat-agent")
-        await subscription.create("tenants/*/tasks", lease_s=5)
-        async with subscription.worker() as worker, asyncio.TaskGroup() as group:
-            agent = group.create_task(worker.run(run_task, concurrency=10))
-            yield
+    async with client, chats, asyncio.TaskGroup() as group:
+        for user in PASSWORDS:  # With a subscription for each user, a slow task occupies only one agent.
+            subscription = client.subscription(f"tasks-{user}")
+            await subscription.create(f"{tenant_prefix(user)}tasks", wake_stream=WAKE_STREAM, lease_s=5)
+        agents = [group.create_task(run_agent()) for _ in range(AGENT_COUNT)]
+        yield
+        for agent in agents:
             agent.cancel()
 
 

@@ -327,7 +327,7 @@ async def test_killed_backend_fails_its_runs_and_agent_retries_after_restart(exa
         await expect_growth(tab, ANSWER_LENGTH)
 
 
-async def test_agent_runs_tasks_in_order_while_user_chats(example: Example, tmp_path: Path) -> None:
+async def test_agent_runs_tasks_in_order_without_blocking_other_user(example: Example, tmp_path: Path) -> None:
     tasks = ["Draft the release notes", "Write a long report on Raft"]
     async with logged_in(example.url, "alice", tmp_path) as (_, tab):
         for task in tasks:
@@ -338,6 +338,11 @@ async def test_agent_runs_tasks_in_order_while_user_chats(example: Example, tmp_
         await expect_answer(tab, [QUESTION])
         await expect(tab, TITLES, [QUESTION, *reversed(tasks)])
         await save_screenshot(tab, "chat")
+
+        await click(tab, ".account button")
+        await log_in(tab, "bob")
+        await submit(tab, ".agent form", text=tasks[0])
+        await expect(tab, RUN_STATUSES, ["finished"])
 
 
 async def test_single_node_calls_configured_model_server(example_dir: Path, tmp_path: Path) -> None:
