@@ -153,8 +153,12 @@ def _check_append(
         return None
     if producer is not None and state is None:
         size += producers.state_size(producer.id)
+    if command.close or command.release_lease:
+        # The last append may use the space that was reserved for the final message. The time does not affect that.
+        _, _, freed_bytes = leases.update_on_append(ref, meta, command, Stamp(0, 0))
+        size -= freed_bytes
     used = view.usage(meta.owner).stored_bytes + added_bytes + usage.remote_bytes(command.quota, ref)
-    return QuotaExceeded("bytes", used, limit) if used + size > limit else None
+    return QuotaExceeded("bytes", used, limit) if size > 0 and used + size > limit else None
 
 
 def _append_to_closed(meta: StreamMeta, command: Append, state: ProducerState | None) -> Outcome:

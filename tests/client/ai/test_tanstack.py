@@ -17,6 +17,8 @@ from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT
 from durable_streams_client.errors import OutcomeUnknownError
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.http.asgi import create_asgi_client
+from durable_streams_cluster import EmbeddedNode
 from tests.client.ai.apps import FakeResponse, chat_client
 from tests.support.server_process import Server, running_server
 
@@ -303,6 +305,29 @@ async def test_exhausted_quota_yields_429(tmp_path: Path, monkeypatch: pytest.Mo
             chat = Chat(client, "ann", ChatSessions(client))
             assert (await chat.history())["messages"] == []
             assert (await chat.post({"messages": [USER_MESSAGE]})).status_code == 429
+
+
+async def test_stop_works_when_quota_is_exhausted(tmp_path: Path) -> None:
+    key, auth_file = "k" * 40, tmp_path / "auth.toml"
+    auth_file.touch(0o600)
+    auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = 4096\n')
+    token = tokens.mint(key, allow=["all:tenants/"])
+    async with (
+        EmbeddedNode(None, auth_file=auth_file) as node,
+        node.client(token=token) as client,
+        create_asgi_client(node.asgi) as http,
+        ChatSessions(client, drain_timeout_s=0) as sessions,
+    ):
+        chat = Chat(client, "ann", sessions)
+        reply = await chat.start([USER_MESSAGE], source := FakeResponse())
+        source.emit(*START_EVENTS, text_delta("be"))
+        await read_until(chat.stream.consume(reply["offset"]).iter_json(), "TEXT_MESSAGE_CONTENT")
+        for exponent in reversed(range(12)):  # These sizes fill the quota to the last byte.
+            url = f"http://localhost/v1/stream/tenants/ann/{exponent}"
+            await http.put(url, content=bytes(1 << exponent), headers={"authorization": f"Bearer {token}"})
+        source.emit(text_delta("cause"))
+        await chat.stop(reply["responseId"])
+        assert (await chat.events())[-1]["outcome"] == {"type": "cancelled"}
 
 
 async def test_drops_raw_events_and_repeated_content(server: Server) -> None:
