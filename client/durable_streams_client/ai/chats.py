@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, TypedDict
 
 from starlette.responses import PlainTextResponse, Response
 
-from durable_streams_client.ai.chunks import JSON_TYPE, repair_surrogates
+from durable_streams_client.ai.chunks import JSON_TYPE, encode_chunk, repair_surrogates
 from durable_streams_client.ai.paths import escape_segment, tenant_prefix, unescape_segment
 from durable_streams_client.ai.writer import (
     DEFAULT_ERROR_TEXT,
@@ -27,6 +27,7 @@ from durable_streams_client.errors import (
     ResultTooLargeError,
     StreamExistsError,
     StreamFullError,
+    StreamNotFoundError,
     TooLargeError,
 )
 from durable_streams_client.streams.stream import Stream
@@ -37,6 +38,8 @@ Generate = Callable[[list[dict[str, Any]]], AsyncIterable[Any]]
 
 MAX_CHAT_ID_BYTES = 256
 MAX_TITLE_CHARACTERS = 100
+MAX_DEPTH = 100
+"""The maximum nesting of a request. A much deeper message would exceed the recursion limit whenever it is read."""
 WRITE_TIMEOUT_S = 5.0
 """The timeout of a write. It outlasts an election, and bounds the wait of a user who is over quota."""
 
@@ -60,6 +63,28 @@ class RequestError(ValueError):
         self.status = status
 
 
+def validate_messages(body: Any, is_message: Callable[[Any], bool]) -> None:
+    """Raise ``RequestError`` unless a request has messages that can be stored and read again."""
+    messages = body.get("messages") if isinstance(body, dict) else None
+    if not (isinstance(messages, list) and messages and all(map(is_message, messages))):
+        raise RequestError('"messages" must be a non-empty array of UI messages, each with "id", "role" and "parts"')
+    if len({message["id"] for message in messages}) < len(messages):
+        raise RequestError("each message must have a different ID")
+    if _exceeds_depth(body, MAX_DEPTH):
+        raise RequestError(f"the request must not be nested more than {MAX_DEPTH} levels deep")
+    try:
+        encode_chunk(body)
+    except ValueError as error:
+        raise RequestError(f"the request is not valid JSON: {error}") from error
+
+
+def _exceeds_depth(value: Any, depth: int) -> bool:
+    if not isinstance(value, dict | list):
+        return False
+    children = value.values() if isinstance(value, dict) else value
+    return depth == 0 or any(_exceeds_depth(child, depth - 1) for child in children)
+
+
 def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[Any, Any, Response]]:
     """Decorate a handler, so that the errors that a user can cause become 4xx responses."""
 
@@ -69,6 +94,8 @@ def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[An
             return await handler(*args, **kwargs)
         except RequestError as error:
             return PlainTextResponse(str(error), error.status, NO_STORE)
+        except StreamNotFoundError:
+            return PlainTextResponse("The chat was deleted.", 409, NO_STORE)
         except (TooLargeError, ResultTooLargeError, StreamFullError):
             return PlainTextResponse("The message or the chat is too large.", 413, NO_STORE)
         except OverloadedError as error:
@@ -129,6 +156,29 @@ class ChatBackend(ResponseWriter, ABC):
     @abstractmethod
     async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
         """Stop one response, regardless of which process writes it."""
+
+    @route
+    async def delete_response(self, chat_id: str, *, tenant: str) -> Response:
+        """Delete a chat with all of its streams, which also cancels its response in flight.
+
+        Args:
+            chat_id: The chat ID.
+            tenant: The owner of the chat.
+
+        Returns:
+            An empty response with status 204, even if the chat does not exist.
+
+        Raises:
+            DurableStreamError: A stream could not be deleted. Repeat the call to delete the rest.
+        """
+        path = self.stream_path(chat_id, tenant=tenant)
+        # The chat's own stream goes first, so that a concurrent request cannot add a response after the listing.
+        with contextlib.suppress(StreamNotFoundError):
+            await self._client.stream(path).delete()
+        async for listed in self._client.list(f"{path}/-/"):
+            with contextlib.suppress(StreamNotFoundError):
+                await self._client.stream(listed.path).delete()
+        return Response(None, 204, NO_STORE)
 
     async def list_chats(self, *, tenant: str) -> list[ChatSummary]:
         """List a tenant's chats without reading them.

@@ -21,10 +21,17 @@ from durable_streams_client.ai.ag_ui import (
     marker,
     sanitize_event,
 )
-from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, ChatBackend, Generate, RequestError, route
+from durable_streams_client.ai.chats import (
+    WRITE_TIMEOUT_S,
+    ChatBackend,
+    Generate,
+    RequestError,
+    route,
+    validate_messages,
+)
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import Chunk, encode_chunk, encode_chunks
-from durable_streams_client.ai.tanstack_log import ChatLog, validate_request
+from durable_streams_client.ai.tanstack_log import ChatLog, is_valid_message
 from durable_streams_client.ai.writer import NO_STORE, was_ended_by_other_client
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -83,7 +90,7 @@ class ChatSessions(ChatBackend):
         Raises:
             DurableStreamError: The chat could not be read or written.
         """
-        validate_request(body)
+        validate_messages(body, is_valid_message)
         stream = self._chat_stream(chat_id, tenant)
         log = await self._open_log(stream, chat_id)
         old_title = log.title

@@ -3,12 +3,13 @@
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from durable_streams_client.ai.ag_ui import MESSAGES_REPLACED, RESPONSE_STARTED, TERMINAL_TYPES, OpenItems, is_marker
 from durable_streams_client.ai.chats import RequestError
-from durable_streams_client.ai.chunks import Chunk, encode_chunk, repair_surrogates
-from durable_streams_client.ai.providers.fields import get_list, get_object, get_objects, get_text, to_text
+from durable_streams_client.ai.chunks import Chunk, repair_surrogates
+from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text, to_text
 from durable_streams_client.ai.tanstack_messages import LIBRARY_PART_TYPES, Message, MessageBuilder, needs_library
 from durable_streams_client.types import START, Offset
 
@@ -129,11 +130,12 @@ class ChatLog:
         if last_response_id == self.latest_response_id:
             # The page has seen every request, so it omits or changes a message only on purpose.
             return [
-                _strip(message) if message["role"] == "user" or _has_library_parts(message) else stored_by_id[key]
+                _strip(message) if message["role"] == "user" or self._needs_copy(message) else stored_by_id[key]
                 for message in sent
                 if (key := message["id"]) in stored_by_id or message["role"] == "user"
             ]
-        questions = [_strip(message) for message in sent if message["role"] == "user"]
+        # Unknown questions before the page's last answer belong to a chat that was deleted or has expired.
+        questions = [*map(_strip, takewhile(lambda message: message["role"] == "user", reversed(sent)))][::-1]
         if sent[-1]["id"] not in self._builder.known_ids:
             return [*stored, *(message for message in questions if message["id"] not in self._builder.known_ids)]
         if last_response_id is None:
@@ -144,6 +146,11 @@ class ChatLog:
             if _outline(last_question) == _outline(sent[-1:]) or _outline(sent[-1:])[0] not in self._asked:
                 return [*stored[: stored.index(last_question[0])], questions[-1]]
         raise RequestError("the chat has changed in another tab; check its messages and try again", HTTPStatus.CONFLICT)
+
+    def _needs_copy(self, message: Message) -> bool:
+        """Return whether only pages can build an answer. Otherwise a page's copy is ignored: it could be forged."""
+        has_library_parts = any(_iter_parts([message], *LIBRARY_PART_TYPES))
+        return self._library_start is not None and message["role"] == "assistant" and has_library_parts
 
     def _accept_results(self, sent: Sequence[Message], resume: Sequence[Chunk]) -> list[Chunk]:
         """Return the new tool results of a request that continues the latest response."""
@@ -164,31 +171,21 @@ class ChatLog:
         return _find_unanswered_calls(self._builder.messages) if is_finished and not is_cancelled else []
 
 
-def validate_request(body: object) -> None:
-    """Raise ``RequestError`` unless a request has messages that can be stored and read again."""
-    messages = get_list(body, "messages") if isinstance(body, Mapping) else []
-    if not messages or not all(map(_is_valid_message, messages)):
-        raise RequestError("messages must be a non-empty list of TanStack AI messages, each with id, role and parts")
-    if len({message["id"] for message in messages}) < len(messages):
-        raise RequestError("the IDs of the messages must be distinct")
-    try:
-        encode_chunk({"messages": messages})
-    except (ValueError, RecursionError) as error:
-        raise RequestError(f"the messages are not valid JSON: {error}") from None
-
-
-def _is_valid_message(message: object) -> bool:
+def is_valid_message(message: object) -> bool:
+    """Return whether a value from a page has the shape of a TanStack AI message."""
     match message:
-        case {"id": str(key), "role": str(), "parts": list(parts), **fields} if key:
-            return isinstance(fields.get("metadata"), dict | None) and all(map(_is_valid_part, parts))
+        case {"id": str(key), "role": str(role), "parts": list(parts), **fields} if key:
+            return isinstance(fields.get("metadata"), dict | None) and all(_is_valid_part(part, role) for part in parts)
         case _:
             return False
 
 
-def _is_valid_part(part: object) -> bool:
+def _is_valid_part(part: object, role: str) -> bool:
     match part:
-        case {"type": "text", "content": str()} | {"type": "tool-call", "id": str()}:
+        case {"type": "text", "content": str()}:
             return True
+        case {"type": "tool-call", "id": str()} | {"type": "tool-result"}:
+            return role != "user"
         case {"type": str(part_type)}:
             return part_type not in ("text", "tool-call")
         case _:
@@ -205,10 +202,6 @@ def _find_unanswered_calls(messages: Iterable[Message]) -> list[str]:
         for call in _iter_parts(messages, "tool-call")
         if "output" not in call and not get_object(call, "metadata").get("providerExecuted")
     ]
-
-
-def _has_library_parts(message: Message) -> bool:
-    return any(_iter_parts([message], *LIBRARY_PART_TYPES))
 
 
 def _count_common_prefix(old: Sequence[Message], new: Sequence[Message]) -> int:

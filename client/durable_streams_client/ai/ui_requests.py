@@ -11,30 +11,18 @@ from itertools import takewhile
 from typing import Any
 from uuid import uuid4
 
-from durable_streams_client.ai.chats import RequestError
-from durable_streams_client.ai.chunks import Chunk, encode_chunk, repair_surrogates
+from durable_streams_client.ai.chats import RequestError, validate_messages
+from durable_streams_client.ai.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.ui_messages import INTERRUPTED_TOOL_TEXT, Message, Part, is_unfinished_tool, pick
 
 STALE_TEXT = "The chat was changed in another tab. Reload the page and try again."
-MAX_DEPTH = 100
-"""The maximum nesting of a request. A much deeper message would exceed the recursion limit whenever it is read."""
 
 
 def validate_request(body: Any) -> None:
     """Raise ``RequestError`` unless ``body`` has the shape of a request of the AI SDK."""
-    messages = body.get("messages") if isinstance(body, dict) else None
-    if not (isinstance(messages, list) and messages and all(map(_is_message, messages))):
-        raise RequestError('"messages" must be a non-empty array of UI messages, each with "id", "role" and "parts"')
-    if len({message["id"] for message in messages}) < len(messages):
-        raise RequestError("each message must have a different ID")
+    validate_messages(body, _is_message)
     if not isinstance(body.get("messageId"), str | None) or not isinstance(body.get("knownIds", []), list):
         raise RequestError('"messageId" must be a string, and "knownIds" must be an array')
-    if _exceeds_depth(body, MAX_DEPTH):
-        raise RequestError(f"the request must not be nested more than {MAX_DEPTH} levels deep")
-    try:
-        encode_chunk(body)
-    except ValueError as error:
-        raise RequestError(f"the request is not valid JSON: {error}") from error
 
 
 def _is_message(value: Any) -> bool:
@@ -53,13 +41,6 @@ def _is_part(value: Any, role: str) -> bool:
             return role == "assistant" or kind.startswith("data-")
         case _:
             return False
-
-
-def _exceeds_depth(value: Any, depth: int) -> bool:
-    if not isinstance(value, dict | list):
-        return False
-    children = value.values() if isinstance(value, dict) else value
-    return depth == 0 or any(_exceeds_depth(child, depth - 1) for child in children)
 
 
 def apply_request(stored: list[Message], used_ids: Container[str], body: Chunk, response_id: str) -> list[Message]:

@@ -1,13 +1,15 @@
 """Backend for Vercel's AI SDK, with its default transport or with ``@durable-streams/aisdk-transport``."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from http import HTTPStatus
 from typing import Any, Literal
 from urllib.parse import quote
 from uuid import UUID, uuid4, uuid5
 
 from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
 
 from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, ChatBackend, Generate, RequestError, route
 from durable_streams_client.ai.chunk_writer import ChunkWriter
@@ -94,7 +96,7 @@ class UIMessageStreams(ChatBackend):
         response, message, _ = await self._start_response(chat_id, body, generate, tenant)
         if read_url is not None:
             return _location_response(read_url, response)
-        return _sse_response(self._follow(response, message))
+        return _EventStreamResponse(self._follow(response, message))
 
     async def send(
         self, chat_id: str, text: str, generate: Generate, *, tenant: str, message_id: str | None = None
@@ -202,7 +204,7 @@ class UIMessageStreams(ChatBackend):
             return _location_response(read_url, response)
         replay = list(replay_chunks(message, sdk_version))
         if read_url is None:
-            return _sse_response(self._follow(response, message, replay))
+            return _EventStreamResponse(self._follow(response, message, replay))
         if not message["parts"]:
             return _location_response(read_url, response)
         # The official transport reads only one stream, and that of a continuation lacks the message's earlier parts.
@@ -332,6 +334,18 @@ class UIMessageStreams(ChatBackend):
         yield _DONE_EVENT
 
 
+class _EventStreamResponse(StreamingResponse):
+    """An SSE response that closes its generator. Starlette leaves that to the garbage collector after a disconnect."""
+
+    def __init__(self, events: AsyncGenerator[bytes, None]) -> None:
+        super().__init__(events, 200, SSE_HEADERS, "text/event-stream")
+        self._events = events
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async with aclosing(self._events):
+            await super().__call__(scope, receive, send)
+
+
 class _UIMessageSink:
     """The ``writer.ResponseSink`` for UI message chunks. Its producer renews the stream's lease."""
 
@@ -379,10 +393,6 @@ def _title(messages: list[Message]) -> str:
 
 def _encode_events(chunks: Sequence[Chunk]) -> bytes:
     return b"".join(b"data: %b\n\n" % encode_chunk(chunk) for chunk in chunks)
-
-
-def _sse_response(events: AsyncIterator[bytes]) -> Response:
-    return StreamingResponse(events, 200, SSE_HEADERS, "text/event-stream")
 
 
 def _location_response(read_url: str, stream: Stream) -> Response:

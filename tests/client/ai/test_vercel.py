@@ -342,3 +342,44 @@ async def test_error_does_not_reach_recreated_stream(target: str) -> None:
             source.emit(RuntimeError("broken"))
         page = await stream.read()
     assert (page.json(), page.closed) == ([], False)
+
+
+async def test_delete_removes_all_streams_of_one_chat_and_ends_its_response(server: Server) -> None:
+    async with open_chat(server, lease_duration_s=1) as chat:
+        chat.id = "chat2"
+        await chat.complete([user("kept")])
+        sizes, chat.id = await chat.stream_sizes(), "chat"
+        await chat.complete([user("a")], *say("secret"))
+        sent = await chat.send([user("b")], source := FakeResponse())
+        for _ in range(2):
+            assert (await chat.helper.delete_response(chat.id, tenant=chat.tenant)).status_code == 204
+        assert (await read_events(sent))[-1]["type"] == "error"
+        await source.ended.wait()
+        assert await chat.stream_sizes() == sizes
+
+
+async def test_send_conflicts_with_concurrent_delete(server: Server, monkeypatch: Any) -> None:
+    commit = ui_log.UIChatLog.commit
+
+    async def delete_and_commit(*args: Any) -> bool:
+        await chat.helper.delete_response(chat.id, tenant=chat.tenant)
+        return await commit(*args)
+
+    monkeypatch.setattr(ui_log.UIChatLog, "commit", delete_and_commit)
+    async with open_chat(server) as chat:
+        assert (await chat.send([user("a")])).status_code == 409
+        assert await chat.stream_sizes() == []
+
+
+async def test_disconnect_of_slow_page_ends_its_read(server: Server) -> None:
+    incoming = asyncio.Queue[Any]()
+
+    async def send(message: Any) -> None:
+        if message.get("body"):
+            incoming.put_nowait({"type": "http.disconnect"})
+            await asyncio.Event().wait()
+
+    async with open_chat(server) as chat:
+        sent = await chat.send([user("a")])
+        await sent({"type": "http"}, incoming.get, send)
+        assert sent.body_iterator.ag_frame is None
