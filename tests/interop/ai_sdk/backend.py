@@ -19,7 +19,7 @@ from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 from starlette.responses import Response
 
 from durable_streams_client import Client, tokens
-from durable_streams_client.ai import UIMessageStreams, tenant_prefix, ui_message_chunks
+from durable_streams_client.ai import ReadProxy, UIMessageStreams, tenant_prefix, ui_message_chunks
 from tests.client.ai.corpus import STREAMS
 from tests.support.asgi_server import serving
 
@@ -101,7 +101,13 @@ async def main(target: str, read_url: str, key: str) -> None:
     token = tokens.mint(key, allow=["create+append+read+delete+list:tenants/"])
 
     def options(request: Request) -> dict[str, Any]:
-        return {"tenant": TENANT, "read_url": read_url if request.headers["x-transport"] == "direct" else None}
+        read_urls = {"default": None, "direct": read_url, "proxied": f"{request.base_url}streams"}
+        return {"tenant": TENANT, "read_url": read_urls[request.headers["x-transport"]]}
+
+    async def allow(_request: Request, path: str) -> bool:
+        return path.startswith(tenant_prefix(TENANT))
+
+    app.mount("/streams", ReadProxy(read_url.removesuffix("/v1/stream/"), allow, token=token))
 
     @app.post("/api/chat")
     async def send(request: Request) -> Response:

@@ -68,7 +68,7 @@ export class Page {
       id,
       state,
       transport:
-        transport === "direct"
+        transport !== "default"
           ? createDurableChatTransport({ api: "/api/chat", fetchClient: fetch })
           : // React's useChat for version 6 wraps the transport, and drops this flag.
             new ai.DefaultChatTransport({ fetch, resumeStreamIsReplay: version === 7 }),

@@ -2,7 +2,8 @@
 import assert from "node:assert/strict"
 import { assertFreshLoadShows, config, eventually, Page, statusOf, stopResponse, storedMessages, tokens } from "./page.mjs"
 
-const VARIANTS = [6, 7].flatMap((version) => ["default", "direct"].map((transport) => ({ version, transport })))
+const TRANSPORTS = ["default", "direct", "proxied"]
+const VARIANTS = [6, 7].flatMap((version) => TRANSPORTS.map((transport) => ({ version, transport })))
 const newChat = (options) => ({ id: crypto.randomUUID(), version: 7, ...options })
 const showsText = (page) => eventually(() => assert.match(JSON.stringify(page.chat.lastMessage), /Answer to/))
 
