@@ -203,7 +203,9 @@ class DurableTransport(_Transport):
             try:
                 response = await self._client.get(http.URL(url).copy_merge_params({"offset": offset, **mode}))
                 if response.status_code not in (200, 204):
-                    response.raise_for_status()
+                    # The message of raise_for_status() would disclose the signed URL.
+                    message = f"the proxy returned status {response.status_code}"
+                    raise http.HTTPStatusError(message, request=response.request, response=response)
             except http.HTTPError as error:
                 failures += 1
                 status = error.response.status_code if isinstance(error, http.HTTPStatusError) else 500

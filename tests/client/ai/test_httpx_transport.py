@@ -242,3 +242,16 @@ async def test_repeats_abort_that_overtakes_its_request(server: Server, name: st
         await sent.wait()
         await stop(chats, name)
     assert set(statuses) == {204, 410}
+
+
+async def test_read_error_omits_signed_url(server: Server, http: ModuleType) -> None:
+    async with (
+        fast_llm() as upstream,
+        make_client(http, server) as client,
+        http.AsyncClient(headers={"authorization": f"Bearer {SECRET}"}) as direct,
+        client.stream("POST", f"{upstream.url}/2/chat", json={}) as response,
+    ):
+        await direct.delete(response.headers["durable-location"].partition("?")[0])
+        with pytest.raises(http.ReadError, match="404") as failure:
+            await response.aread()
+        assert "signature" not in f"{failure.value} {failure.value.__cause__}"
