@@ -40,6 +40,9 @@ class Security:
     ) -> None:
         """Load the files. Raises ConfigError if one is invalid."""
         self._auth = AuthFileReloader(auth_file, clock, supervisor) if auth_file is not None else None
+        if self._auth is not None:
+            # A node serves Admin RPCs before it has joined a cluster, from which it could read the list.
+            self._auth.authenticator.revocation_list.mark_outdated()
         self.client_certificates = TlsReloader(tls) if tls is not None else None
         """Certificates of the HTTP and gRPC listeners. None disables TLS."""
         self.ops_certificates = TlsReloader(replace(tls, ca=None)) if tls is not None else None

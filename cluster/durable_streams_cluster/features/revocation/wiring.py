@@ -15,7 +15,6 @@ def _build(context: NodeContext | GatewayContext) -> Contribution:
     auth = context.authenticator
     # A process without authentication still stores revocations, because a gateway may enforce them.
     revoked = auth.revocation_list if auth is not None else RevocationList()
-    revoked.mark_outdated()
     store = RevocationStore(context.streams, revoked, context.clock)
     return Contribution(
         http=[partial(build_routes, store)],

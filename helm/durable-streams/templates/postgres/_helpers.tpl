@@ -11,11 +11,12 @@ app.kubernetes.io/component: postgres-sync
 {{- toToml $config | trim -}}
 {{- end -}}
 
-{{/* The token exists only in the process. After a key rotation, the connector exits and the restart mints a new one. */}}
+{{/* The token exists only in the process. After a key rotation, the connector exits and the restart mints a new one.
+It has no subject, so that neither a logout nor a full revocation list revokes it. */}}
 {{- define "ds.postgresCommand" -}}
 {{- if .Values.auth.existingSecret }}
 if [ -z "${DURABLE_STREAMS_TOKEN:-}" ]; then
-  DURABLE_STREAMS_TOKEN=$(durable-streams token mint --subject postgres-sync --ttl 365d \
+  DURABLE_STREAMS_TOKEN=$(durable-streams token mint --ttl 365d \
     --create "$STREAM" --append "$STREAM" --read "$STREAM")
   export DURABLE_STREAMS_TOKEN
 fi

@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -17,9 +18,13 @@ from durable_streams_cluster.auth.authenticator import Credentials
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation_list import RevocationList
+from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unauthenticated, Unavailable
 from durable_streams_cluster.features.revocation import store
 from durable_streams_cluster.features.revocation.store import RevocationStore
+from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.slots import REVOCATION_STREAM
 from tests.cluster.auth.factories import SIGNING_KEY, STATIC_TOKEN
 from tests.cluster.auth.test_revocation import make_authenticator
@@ -118,6 +123,16 @@ async def test_fails_closed_only_after_long_outage() -> None:
                     await started.log_in("ann")
         await asyncio.sleep(store.POLL_TIMEOUT_S + 1)
         await node.log_in("ann")
+
+
+async def test_process_accepts_no_revocable_token_before_it_joins(tmp_path: Path) -> None:
+    auth_file = tmp_path / "auth.toml"
+    auth_file.write_text(f'[signing]\nkeys = ["{SIGNING_KEY}"]\n')
+    auth = Security(str(auth_file), None, clock=SystemClock(), supervisor=Supervisor(Metrics())).authenticator
+    assert auth is not None
+    await auth.authenticate(Credentials(tokens.mint(SIGNING_KEY, allow=["admin"], subject="operator")))
+    with pytest.raises(Unavailable):
+        await auth.authenticate(Credentials(tokens.mint(SIGNING_KEY, allow=["admin"], subject="ann")))
 
 
 async def test_full_list_keeps_evicted_tokens_revoked(monkeypatch: pytest.MonkeyPatch) -> None:
