@@ -4,17 +4,13 @@ The worker stores a checkpoint before each attempt, which also acknowledges the 
 the process, the next worker finds the attempt still running, and counts it as a failure.
 """
 
-import contextlib
 import logging
 import math
 import zlib
 from dataclasses import dataclass, replace
 from typing import Any
 
-from durable_streams_client._internal.encoding import split_messages
-from durable_streams_client.errors import (
-    DurableStreamError,
-)
+from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.subscriptions import dead_letters
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
 from durable_streams_client.transport.clock import loop_time
@@ -139,11 +135,7 @@ class StreamAttempts:
         checksum = zlib.crc32(page.next_offset.encode() + page.data) >> 1 or 1
         if checksum != self._checkpoint.checksum:
             self._checkpoint = Checkpoint(checksum, dead_letters=self._checkpoint.dead_letters)
-        # JSON that Python cannot parse stays in one piece. It then fails in the handler, and does not stop the worker.
-        self._page = replace(page, bodies=((b"," if page.is_json else b"").join(page.bodies),))
-        if page.is_json:
-            with contextlib.suppress(ValueError, RecursionError):
-                self._page = replace(page, bodies=tuple(split_messages(page)))
+        self._page = replace(page, bodies=dead_letters.split_append(page))
         return self._page
 
     async def _store_start(self) -> bool:
@@ -175,7 +167,7 @@ class StreamAttempts:
         self._checkpoint, delay_s = checkpoint, 0.0
         if backs_off:
             delay_s = min(self._policy.delay_s * 2 ** min(checkpoint.failures - 1, 32), MAX_DELAY_S)
-            self._lease.retry_at_s = max(self._lease.retry_at_s, loop_time() + delay_s)
+            self._lease.retry_at_s[self._lease.ref.subscription, self.path, self._offset] = loop_time() + delay_s
         self._lease.record(StreamAck(self.path, self._offset, checkpoint, math.ceil(delay_s * 1000)))
 
     def _log(self, message: str, error: BaseException | None = None) -> None:

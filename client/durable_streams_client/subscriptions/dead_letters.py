@@ -7,24 +7,28 @@ separate their dead letters.
 import base64
 import contextlib
 import hashlib
+import logging
 import re
+from dataclasses import replace
 
-from durable_streams_client._internal.encoding import encode
-from durable_streams_client.errors import (
-    StreamExistsError,
-)
+from durable_streams_client._internal.encoding import encode, split_messages
+from durable_streams_client.errors import RetentionGoneError, StreamExistsError, TooLargeError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import (
-    DEAD_LETTER_INFIX,
-    START,
-    AppendRequest,
-    Checkpoint,
-    Page,
-    ProducerBatch,
-)
+from durable_streams_client.types import DEAD_LETTER_INFIX, START, AppendRequest, Checkpoint, Page, ProducerBatch
 
 JSON = "application/json"
+
+log = logging.getLogger(__name__)
+
+
+def split_append(page: Page) -> tuple[bytes, ...]:
+    """Return the messages of one append, in the order by which checkpoints and dead letters index them."""
+    if page.is_json:
+        # JSON that Python cannot parse stays in one piece. It then fails in the handler, and does not stop the worker.
+        with contextlib.suppress(ValueError, RecursionError):
+            return tuple(split_messages(page))
+    return ((b"," if page.is_json else b"").join(page.bodies),)
 
 
 async def write(session: Session, subscription: str, path: str, message: Page, checkpoint: Checkpoint) -> None:
@@ -33,13 +37,17 @@ async def write(session: Session, subscription: str, path: str, message: Page, c
     # Tenants can read their dead letters, and an exception's text may contain secrets. Keep only its type.
     letter = {"id": letter_id, "attempts": checkpoint.failures, "error": re.split("[:;]", checkpoint.error)[0]}
     try:
-        letter["data"] = message.data.decode()
+        data = {"data": message.data.decode()}
     except UnicodeDecodeError:
-        letter["data_base64"] = base64.b64encode(message.data).decode()
+        data = {"data_base64": base64.b64encode(message.data).decode()}
     letters = Stream(session, path + DEAD_LETTER_INFIX + subscription, JSON)
     with contextlib.suppress(StreamExistsError):  # An operator may have created it with an expiry.
         await letters.create()
-    await _append_once(session, letters, letter, letter_id)
+    try:
+        await _append_once(session, letters, letter | data, letter_id)
+    except TooLargeError:  # The message fitted into an append, but its encoding in a letter does not.
+        position = {"offset": message.offset, "index": checkpoint.processed}
+        await _append_once(session, letters, letter | position, letter_id)
 
 
 async def replay(session: Session, subscription: str, path: str) -> int:
@@ -50,20 +58,27 @@ async def replay(session: Session, subscription: str, path: str) -> int:
     while offset < head.offset:  # Stop at this tail, because a replayed message may be dead-lettered again.
         page = await letters.read(offset, limit=1)
         for letter in page.json():
-            count += await _append_once(
-                session, source, _decode_data(letter, letters), f"{letter['id']}/{subscription}"
-            )
+            if data := await _load_message(letter, letters, source):
+                count += await _append_once(session, source, data, f"{letter['id']}/{subscription}")
         offset = page.next_offset
         await letters.replace_metadata(head.metadata | {"replayed_offset": offset})
     return count
 
 
-def _decode_data(letter: object, letters: Stream) -> bytes:
+async def _load_message(letter: object, letters: Stream, source: Stream) -> bytes | None:
     match letter:
         case {"id": str(), "data": str(text)}:
             return text.encode()
         case {"id": str(), "data_base64": str(text)}:
             return base64.b64decode(text)
+        case {"id": str(letter_id), "offset": str(offset), "index": int(index)}:
+            with contextlib.suppress(RetentionGoneError):
+                page = await source.read(offset, limit=1)
+                if letter_id.startswith(f"{page.next_offset}:"):
+                    return replace(page, bodies=split_append(page)[index : index + 1]).data
+            fields = {"stream": source.path, "offset": offset}
+            log.warning("dead-lettered message is no longer retained; skipping it", extra={"fields": fields})
+            return None
         case _:
             raise ValueError(f"cannot replay {letters.path!r}: it holds a message that is not a dead letter")
 

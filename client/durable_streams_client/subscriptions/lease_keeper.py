@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import math
 from dataclasses import replace
 
 from durable_streams_client.errors import (
@@ -34,7 +33,7 @@ class SubscriptionLeaseKeeper:
         ref: The lease.
         remaining: By path, the streams that still have data to process.
         lost: Set when another worker may hold the lease.
-        retry_at_s: The loop time at which the last backoff ends that began under this lease.
+        retry_at_s: By subscription, path and offset, the loop time at which each of this lease's backoffs ends.
         is_stalled: Whether the event loop was blocked for long enough to lose the lease before the last heartbeat.
     """
 
@@ -49,7 +48,7 @@ class SubscriptionLeaseKeeper:
             if (ack := unsent.pop(path, None)) and _rank(ack) >= _rank(stream):
                 self.record(ack)
         self._renewed_s = loop_time()
-        self.retry_at_s = -math.inf
+        self.retry_at_s: dict[tuple[str, str, Offset], float] = {}
         self._are_offsets_postponed = self.is_stalled = False
         self._ack_lock = asyncio.Lock()
         self.lost = asyncio.Event()

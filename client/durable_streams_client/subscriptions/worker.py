@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import math
 import os
 import socket
 from collections import OrderedDict, deque
@@ -32,7 +31,7 @@ from durable_streams_client.subscriptions.attempts import RetryPolicy, StreamAtt
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import NOW, Page, StreamAck, SubscriptionLeaseGrant
+from durable_streams_client.types import NOW, Offset, Page, StreamAck, SubscriptionLeaseGrant
 
 WAKE_LATENCY_S = 1.0
 """The time that a worker with ``idle_s`` allows for the wake event that follows a backoff."""
@@ -79,7 +78,7 @@ class Worker:
         self.name: str = name or f"{socket.gethostname()}-{os.getpid()}-{uuid4().hex[:6]}"
         """The name that other workers see as the lease holder."""
         self._retry = retry or RetryPolicy()
-        self._retry_at_s = -math.inf
+        self._retry_at_s: dict[tuple[str, str, Offset], float] = {}
         self._idle_s = idle_s
         self._events: Consumer | None = None
         self._next_event: asyncio.Task[Page] | None = None
@@ -230,7 +229,8 @@ class Worker:
     def _drop_lease(self) -> None:
         if self._lease is not None:
             self._lease.stop_heartbeats()
-            self._retry_at_s = max(self._retry_at_s, self._lease.retry_at_s)
+            recent = {key: at_s for key, at_s in self._retry_at_s.items() if at_s + WAKE_LATENCY_S > loop_time()}
+            self._retry_at_s = recent | self._lease.retry_at_s
         self._lease = None
         self._streams.clear()
 
@@ -261,7 +261,7 @@ class Worker:
             raise RuntimeError("use `async with ... as worker`, which releases unfinished work on exit")
         if self._events is None:
             self._events = await self._consume_wake_stream()
-        started_s = max(loop_time(), self._retry_at_s + WAKE_LATENCY_S)
+        started_s = max([loop_time(), *(at_s + WAKE_LATENCY_S for at_s in self._retry_at_s.values())])
         while True:
             while self._candidates:
                 name, idempotency_key = next(iter(self._candidates.items()))
@@ -270,6 +270,10 @@ class Worker:
                     paths = list(self._lease.remaining)
                     streams = (StreamAttempts(self._session, self._lease, path, self._retry) for path in paths)
                     self._streams = deque(sorted(streams, key=lambda stream: stream.suspicion))
+                    # Other servers store no checkpoint, and hand out a failed message again at once.
+                    fresh = (stream for stream in grant.streams if not stream.checkpoint.checksum)
+                    if any((name, stream.path, stream.offset) in self._retry_at_s for stream in fresh):
+                        await asyncio.sleep(self._retry.delay_s)
                     return self._lease
             wait_s = (
                 POLL_INTERVAL_S

@@ -181,6 +181,29 @@ async def test_backoff_doubles_and_delays_only_its_stream() -> None:
         assert b"subscription_dead_letters_total 1.0" in cluster.nodes[HOME].world.metrics.render()
 
 
+async def test_backs_off_if_server_stores_no_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    send = DirectTransport.ack
+
+    async def send_offsets(
+        self: DirectTransport, lease: SubscriptionLeaseRef, acks: Sequence[StreamAck], timeout_s: float, *, done: bool
+    ) -> bool:
+        return await send(self, lease, [StreamAck(ack.path, ack.offset) for ack in acks], timeout_s, done=done)
+
+    monkeypatch.setattr(DirectTransport, "ack", send_offsets)
+    async with running_cluster() as cluster:
+        await subscribe(cluster)
+        await cluster.write(cluster.paths[0], 0)
+        calls, start_s = list[int](), loop_time()
+
+        async def handle(work: WorkItem) -> None:
+            calls.append(round(loop_time() - start_s))
+            assert len(calls) == 3
+
+        async with running_worker(cluster, handle, RetryPolicy(delay_s=2)):
+            await asyncio.sleep(5)
+        assert calls == [0, 2, 4]
+
+
 @pytest.mark.parametrize("shard", [0, HOME])
 async def test_wake_follows_backoff_across_restart(shard: int) -> None:
     async with running_cluster() as cluster:
