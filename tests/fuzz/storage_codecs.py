@@ -1,7 +1,9 @@
 """Fuzz targets for stored values and keys: valid ones round-trip, and invalid bytes raise ``CorruptData``."""
 
 import struct
+import sys
 from collections.abc import Callable
+from itertools import accumulate
 from typing import Any, TypeVar
 from zlib import crc32
 
@@ -13,6 +15,7 @@ from durable_streams_cluster.raft import Entry, EntryKind, HardState, Member, Me
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Origin, Proposal
 from durable_streams_cluster.storage.rocksdb import reclaim
+from durable_streams_cluster.streams import blocks
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.metadata import (
     ClosingBatch,
@@ -26,10 +29,15 @@ from durable_streams_cluster.streams.metadata import (
 )
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import ProducerState
-from durable_streams_cluster.streams.view import GroupState
+from durable_streams_cluster.streams.view import GroupState, Record, TimedRecord
 from durable_streams_proto import slots
 from tests.fuzz.assertions import assert_error_message
 from tests.fuzz.data_provider import DataProvider
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 T = TypeVar("T")
 Decode = Callable[[bytes], Any]
@@ -75,6 +83,31 @@ def check_corruption(data: bytes) -> None:
     assert try_decode(decode, stored[:end]) is None, "accepted a truncated value"
     try_decode(decode, flip_bit(stored, bit))
     assert try_decode(decode, stored + b"\0" + provider.remaining()) is None, "accepted trailing bytes"
+
+
+def check_blocks(data: bytes) -> None:
+    """Check that a block round-trips, that damage is detected, and that whatever the decoder accepts is readable."""
+    provider, records, end = DataProvider(data), [], 0
+    for _ in range(1 + provider.byte() % 4):
+        appends = [b"x" + body for body in (b"", *provider.list_of(provider.chunk))]
+        *boundaries, size = accumulate(map(len, appends))
+        end += size
+        record = Record(end, b"".join(appends), tuple(boundaries))
+        records.append(TimedRecord(record, provider.integer(2**48), provider.integer(2**48)))
+    stored = blocks.encode_block(blocks.Block.from_records(records))
+    assert list(blocks.decode_block(stored).records_after(0)) == records
+    noise = crc32(data)
+    for corrupted in (flip_bit(stored, noise % (8 * len(stored))), stored[: noise % len(stored)], stored + b"\0", data):
+        assert try_decode(blocks.decode_block, corrupted) is None
+    # Give the damaged content a valid checksum, so that it reaches the decompressor and the checks of the columns.
+    positions, columns = stored[5:21], zstd.decompress(stored[21:])
+    for frame in (data, zstd.compress(data), zstd.compress(flip_bit(columns, noise % (8 * len(columns))))):
+        block = try_decode(blocks.decode_block, struct.pack(">BI", 7, crc32(positions + frame)) + positions + frame)
+        if block is not None:
+            appends = [body for timed in block.records_after(0) for body in timed.record.load().appends]
+            assert appends == [body for merged in block.merged_records(0) for body in merged.appends]
+            assert all(appends)
+            assert sum(map(len, appends)) == end
 
 
 def flip_bit(stored: bytes, bit: int) -> bytes:

@@ -181,6 +181,7 @@ _ALL = (
         ),
         (b"\r\n", b"\r", b"\n", b" ", b"data:", b"event: control", b"\n\n", b":", b"id:", b"\0", b"\xef\xbb\xbf"),
     ),
+    Target("blocks", storage_codecs.check_blocks, seeds.GENERIC_SEEDS, seeds.MSGPACK_TOKENS),
     Target("values", storage_codecs.check_values, seeds.ENCODED_VALUES, seeds.MSGPACK_TOKENS, weight=16),
     Target(
         "corruption", storage_codecs.check_corruption, seeds.GENERIC_SEEDS, (b"\x80", b"\xff", b"\x40\0"), weight=10

@@ -23,7 +23,7 @@ from durable_streams_cluster.http_server import connection
 from durable_streams_cluster.http_server.connection import Connection
 from durable_streams_cluster.storage import codecs, data_dir, identity, keys
 from durable_streams_cluster.storage.rocksdb import wal_recovery
-from durable_streams_cluster.streams import json_mode
+from durable_streams_cluster.streams import blocks, json_mode
 from durable_streams_cluster.transport import rpc_codec
 from durable_streams_proto import scopes
 from tests.fuzz import engine, minimize
@@ -88,6 +88,7 @@ PLANTED_BUGS: list[tuple[str, object, str, object]] = [
     ("caching", caching, "matches", lambda sent, tag: sent is not None and (b"*" in sent or tag in sent)),
     ("sse", sse, "is_binary", lambda content_type: False),
     ("sse", sse, "control_event", lambda page, offset, cursor: b'event: control\ndata: {"a":1}\n\n'),
+    ("blocks", blocks, "crc32", lambda data: 0),
     ("values", codecs, "record_times", lambda value: (0, 0)),
     ("checksums", codecs, "crc32", lambda data: 0),
     ("checksums", codecs, "entry_crc", lambda entry: entry.crc),

@@ -76,6 +76,7 @@ from durable_streams_cluster.service.stream_info import describe_listed_stream, 
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.streams import read
+from durable_streams_cluster.streams.blocks import MAX_BLOCK_MEMORY_BYTES
 from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, Create, WriteCommand
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
@@ -521,6 +522,8 @@ class LocalStreamService:
         is_compacted = start.position < read.compacted_upto(self._view, ref, meta)
         size = bounds.max_bytes if is_compacted else min(bounds.max_bytes, meta.tail - start.position)
         size = max(size, min_size)
+        if any(start.position < stream.packed_upto for _, stream, _ in read.local_ancestors(self._view, ref, meta)):
+            size += MAX_BLOCK_MEMORY_BYTES  # A paused build holds its block, even if the cache has evicted it.
         slices = self._build_page(ref, meta, start, bounds, inherited)
         is_valid = partial(is_stored_data_unchanged, self._view, ref, meta, start.position)
         return partial(self._page_builds.run, key, partial(self._run_page_build, key, slices, is_valid, size))

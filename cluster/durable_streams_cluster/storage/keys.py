@@ -29,6 +29,7 @@ Column family DATA:
 ``S`` slot epoch id ``Q`` upto fork   empty; index of the stream's forks, by ``ForkParent.pinned_upto`` and ID (u64)
 ``S`` slot epoch id ``R`` end:u64     record: consecutive appends up to position ``end`` (``codecs.encode_record``)
 ``S`` slot epoch id ``R`` end n:u32   chunk ``n`` of the body of a large record (``codecs.encode_chunks``)
+``S`` slot epoch id ``X`` end:u64     extent: a block of packed records up to position ``end`` (``streams.blocks``)
 ``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_usage``)
 ``T`` epoch:u32 slot id producer      empty; index of writer leases
 ``F`` epoch:u32 slot path             intent of a fork whose source is on another shard (``codecs.encode_intent``)
@@ -284,13 +285,23 @@ def is_chunk(key: bytes) -> bool:
 
 
 def record_end(key: bytes) -> int:
-    """Return the record's end position in a record key or chunk key, or raise ``CorruptData``."""
+    """Return the end position in the key of a record, chunk or extent, or raise ``CorruptData``."""
     return int(_unpack(_CHUNK if len(key) == _CHUNK.size else _RECORD, key, "record key")[5])
 
 
 def record_range(slot: int, epoch: int, stream_id: int, *, after: int, upto: int) -> tuple[bytes, bytes]:
     """Return the half-open key range of a stream's records whose end position is in ``(after, upto]``."""
     return record(slot, epoch, stream_id, after + 1), record(slot, epoch, stream_id, upto + 1)
+
+
+def extent(slot: int, epoch: int, stream_id: int, end: int) -> bytes:
+    """Return the key of the block that ends at position ``end``."""
+    return _RECORD.pack(b"S", slot, epoch, stream_id, b"X", end)
+
+
+def extent_range(slot: int, epoch: int, stream_id: int, *, after: int, upto: int) -> tuple[bytes, bytes]:
+    """Return the half-open key range of a stream's blocks whose end position is in ``(after, upto]``."""
+    return extent(slot, epoch, stream_id, after + 1), extent(slot, epoch, stream_id, upto + 1)
 
 
 def records_start(key: bytes) -> bytes:

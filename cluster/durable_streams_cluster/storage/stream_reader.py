@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice, starmap
 from typing import NamedTuple, TypeVar
@@ -12,8 +12,9 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
+from durable_streams_cluster.streams.blocks import Block, decode_block
 from durable_streams_cluster.streams.commands import Create, Unpin
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, split_by_packing
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
@@ -24,6 +25,7 @@ from durable_streams_cluster.streams.view import (
     GroupState,
     RecordTime,
     StoredRecord,
+    TimedRecord,
 )
 from durable_streams_proto import slots
 
@@ -35,10 +37,13 @@ The caches use ``OrderedDict``. To find its oldest key, a plain dict must skip e
 """
 MAX_PRODUCER_CACHE_BYTES = 16 * MIB
 """Maximum memory of the cached producer states. All others are read from the store when they are needed."""
+MAX_BLOCK_CACHE_BYTES = 8 * MIB
+"""Maximum memory of the cached decoded blocks."""
 MAX_STALE_ENTRIES = 10_000
 """Maximum entries of stale install epochs to skip per call, because the scan blocks the event loop."""
 
 _DATA = ColumnFamily.DATA
+_MAX_POSITION = keys.MAX_U64 - 1
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -92,6 +97,28 @@ def _cached_size(producer_id: str, state: ProducerState) -> int:
     return 840 + 4 * len(producer_id) + len(state.distances)
 
 
+class _BlockCache:
+    """An LRU cache of decoded blocks. The key is the encoded block, so an entry can never be stale."""
+
+    def __init__(self) -> None:
+        self._blocks: OrderedDict[bytes, Block] = OrderedDict()
+        self._size_bytes = 0
+
+    def decode(self, end: int, value: bytes) -> Block:
+        """Decode the block that is stored under position ``end``, or raise ``CorruptData``."""
+        block = self._blocks.pop(value, None)
+        if block is None:
+            block = decode_block(value)
+            self._size_bytes += len(value) + block.memory_bytes
+        self._blocks[value] = block
+        while self._size_bytes > MAX_BLOCK_CACHE_BYTES:
+            evicted_value, evicted = self._blocks.popitem(last=False)
+            self._size_bytes -= len(evicted_value) + evicted.memory_bytes
+        if block.edges[-1] != end:
+            raise CorruptData(f"the block stored under position {end} ends at position {block.edges[-1]}")
+        return block
+
+
 class StreamReader:
     """A ``StreamView`` of the committed state."""
 
@@ -103,6 +130,7 @@ class StreamReader:
         self._paths: OrderedDict[str, StreamRef] = OrderedDict()
         self._metas: OrderedDict[StreamRef, StreamMeta] = OrderedDict()
         self._producers = _ProducerCache()
+        self._blocks = _BlockCache()
         self._usages: OrderedDict[str, OwnerUsage] = OrderedDict()
         self.applied = self._load(keys.APPLIED_STATE, codecs.decode_applied) or AppliedState()
         self.on_lease_stored: Callable[[StreamRef], None] | None = None
@@ -253,18 +281,63 @@ class StreamReader:
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[StoredRecord]:
         """Iterate over the records stored under ``ref`` (not inherited ones) that end after byte ``position``.
 
-        The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
+        Unless ``whole`` is set, the first record is cut to start no earlier than ``position``, and packed records are
+        merged.
         """
-        pairs = self._scan_from(ref, position)
-        while (pair := next(pairs, None)) is not None:
-            record = self._decode_record(ref, keys.record_end(pair[0]), pair[1])
-            yield record if whole or record.start >= position else record.between(position, record.end)
-            if type(record) is ChunkedRecord:  # Seek past the chunks, because the scan would read them.
-                pairs = self._scan_from(ref, record.end)
+        for end, value in self._scan_from(ref, position):
+            if isinstance(value, bytes):
+                record = self._decode_record(ref, end, value)
+                yield record if whole or record.start >= position else record.between(position, end)
+            elif whole:
+                yield from (timed.record for timed in value.records_after(position))
+            else:
+                yield from value.merged_records(position)
 
-    def _scan_from(self, ref: StreamRef, position: int) -> Iterator[tuple[bytes, bytes]]:
-        start = keys.record(ref.slot, self.epoch, ref.id, position + 1)
-        return self._kv.scan(_DATA, start, keys.records_end(ref.slot, self.epoch, ref.id))
+    def timed_records(self, ref: StreamRef, position: int) -> Iterator[TimedRecord]:
+        """Iterate over the stream's own records that end after byte ``position``, uncut and with their times."""
+        for end, value in self._scan_from(ref, position):
+            if isinstance(value, bytes):
+                yield TimedRecord(self._decode_record(ref, end, value), *codecs.record_times(value))
+            else:
+                yield from value.records_after(position)
+
+    def block_at(self, ref: StreamRef, position: int) -> Block:
+        """Return the block that holds the packed byte at ``position``, or raise ``CorruptData``."""
+        _, block = next(self._scan_from(ref, position), (0, None))
+        assert isinstance(block, Block), "the position must be packed and not deleted"
+        return block
+
+    def _scan_from(self, ref: StreamRef, position: int) -> Iterator[tuple[int, bytes | Block]]:
+        """Yield each encoded record and each block that ends after ``position``, with its end position.
+
+        The caller may pause while records are packed. Each scan of the store reads a snapshot, and the metadata that
+        selects its keys is read at the same moment.
+        """
+        while position < _MAX_POSITION:
+            meta = self.meta(ref)
+            after, position, is_packed = split_by_packing(meta, position, _MAX_POSITION)[0]
+            if meta is not None and is_packed:
+                yield from self._scan_blocks(ref, meta, after, position)
+                continue
+            key_range = keys.record_range(ref.slot, self.epoch, ref.id, after=after, upto=position)
+            for key, value in self._kv.scan(_DATA, *key_range):
+                end = keys.record_end(key)
+                yield end, value
+                if codecs.is_chunked_record(value):  # Seek past the chunks, because the scan would read them.
+                    position = end
+                    break
+
+    def _scan_blocks(self, ref: StreamRef, meta: StreamMeta, after: int, upto: int) -> Iterator[tuple[int, Block]]:
+        """Yield the blocks from ``after`` to the end of a packed range. Raise ``CorruptData`` if one is missing."""
+        key_range = keys.extent_range(ref.slot, self.epoch, ref.id, after=after, upto=upto)
+        for key, value in self._kv.scan(_DATA, *key_range):
+            block = self._blocks.decode(keys.record_end(key), value)
+            if meta.stored_bytes_upto(block.edges[0]) > meta.stored_bytes_upto(after):
+                break
+            after = block.edges[-1]
+            yield after, block
+        if meta.stored_bytes_upto(upto) > meta.stored_bytes_upto(after):
+            raise CorruptData(f"a block after position {after} of stream {ref.id} is missing")
 
     def _decode_record(self, ref: StreamRef, end: int, value: bytes) -> StoredRecord:
         if not codecs.is_chunked_record(value):
@@ -287,69 +360,67 @@ class StreamReader:
 
         If there is no such record, start at the last one.
         """
-        pairs = self._scan_back_from(ref, self._first_end(ref, position) or position)
-        while (pair := next(pairs, None)) is not None:
-            end = keys.record_end(pair[0])
-            if keys.is_chunk(pair[0]):  # Seek past the other chunks, because the scan would read them.
-                pairs = self._scan_back_from(ref, end)
+        for end, value in self._scan_back_from(ref, self._first_end(ref, position) or position):
+            if isinstance(value, bytes):
+                yield self._decode_record(ref, end, value)
             else:
-                yield self._decode_record(ref, end, pair[1])
+                for index in range(value.record_index(min(position, end) - 1), -1, -1):
+                    yield value.record(index).record
 
-    def _scan_back_from(self, ref: StreamRef, position: int) -> Iterator[tuple[bytes, bytes]]:
-        """Scan backwards over the records that end at or before ``position``. Skip the chunks of one ending there."""
-        end = keys.chunk(keys.record(ref.slot, self.epoch, ref.id, position), 0)
-        return self._kv.scan(_DATA, keys.record(ref.slot, self.epoch, ref.id, 1), end, reverse=True)
+    def _scan_back_from(self, ref: StreamRef, position: int) -> Iterator[tuple[int, bytes | Block]]:
+        """Like ``_scan_from``, but go backwards over the records and blocks that end at or before ``position``."""
+        while position > 0:
+            position, upto, is_packed = split_by_packing(self.meta(ref), 0, position)[-1]
+            key_at = partial(keys.extent if is_packed else keys.record, ref.slot, self.epoch, ref.id)
+            for key, value in self._kv.scan(_DATA, key_at(position + 1), keys.chunk(key_at(upto), 0), reverse=True):
+                end = keys.record_end(key)
+                if keys.is_chunk(key):  # Seek past the other chunks, because the scan would read them.
+                    position = end
+                    break
+                yield end, self._blocks.decode(end, value) if is_packed else value
 
     def record_time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
         """Return the extent and wall time of the stream's first own record that ends after byte ``position``."""
-        for key, value in self._scan_from(ref, position):
-            end = keys.record_end(key)
-            return RecordTime(end, end - codecs.record_boundaries(end, value)[0], codecs.record_times(value)[1])
+        for record, _, wall_ms in self.timed_records(ref, position):
+            return RecordTime(record.end, record.size, wall_ms)
         return None
 
-    def _record_layout(self, ref: StreamRef, position: int) -> tuple[int, tuple[int, ...], int, int] | None:
-        """Return ``(start, append boundaries, end, cluster ms)`` of the first record that ends after ``position``.
-
-        The boundaries are offsets from the start. Return None if there is no such record.
-        """
-        for key, value in self._scan_from(ref, position):
-            end = keys.record_end(key)
-            return *codecs.record_boundaries(end, value), end, codecs.record_times(value)[0]
-        return None
-
-    def _inner_boundaries(self, ref: StreamRef, position: int) -> tuple[int, ...]:
-        """Return the positions of the inner append boundaries of the first record that ends after ``position``."""
-        layout = self._record_layout(ref, position)
-        return tuple(layout[0] + boundary for boundary in layout[1]) if layout is not None else ()
+    def _append_ends(self, ref: StreamRef, position: int) -> Sequence[int]:
+        """Return the end position of each append in the first record or block that ends after ``position``."""
+        for end, value in self._scan_from(ref, position):
+            if isinstance(value, Block):
+                return value.edges[1:]
+            start, boundaries = codecs.record_boundaries(end, value)
+            return [*(start + boundary for boundary in boundaries), end]
+        return ()
 
     def _first_end(self, ref: StreamRef, position: int) -> int | None:
-        """Return the first record end at or after ``position``, or None."""
-        start = keys.record(ref.slot, self.epoch, ref.id, position)
-        key = self._kv.first_key(_DATA, start, keys.records_end(ref.slot, self.epoch, ref.id))
-        return keys.record_end(key) if key is not None else None
+        """Return the first end of a stored record or block at or after ``position``, or None."""
+        for after, upto, is_packed in split_by_packing(self.meta(ref), position - 1, _MAX_POSITION):
+            key_range = keys.extent_range if is_packed else keys.record_range
+            if key := self._kv.first_key(_DATA, *key_range(ref.slot, self.epoch, ref.id, after=after, upto=upto)):
+                return keys.record_end(key)
+        return None
 
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
         """Return whether one of the stream's own appends ends exactly at ``position``."""
         end = self._first_end(ref, position)
-        return end is not None and (end == position or position in self._inner_boundaries(ref, position))
+        return end is not None and (end == position or position in self._append_ends(ref, position))
 
     def last_end(self, ref: StreamRef, position: int) -> int | None:
         """Return the last end position of one of the stream's own appends at or before ``position``, or None."""
-        ends = self._inner_boundaries(ref, position)
+        ends = self._append_ends(ref, position)
         index = bisect_right(ends, position)
         if index:
             return ends[index - 1]
-        last = next(self._scan_back_from(ref, position), None)
-        return keys.record_end(last[0]) if last is not None else None
+        return next((end for end, _ in self._scan_back_from(ref, position)), None)
 
     def end_and_time(self, ref: StreamRef, position: int) -> tuple[int, int] | None:
         """Return the end position and cluster time (ms) of the first own append that ends after ``position``."""
-        layout = self._record_layout(ref, position)
-        if layout is None:
-            return None
-        start, boundaries, end, stored_ms = layout
-        index = bisect_right(boundaries, position - start)
-        return start + boundaries[index] if index < len(boundaries) else end, stored_ms
+        for record, cluster_ms, _ in self.timed_records(ref, position):
+            index = bisect_right(record.boundaries, position - record.start)
+            return record.start + record.boundaries[index] if index < len(record.boundaries) else record.end, cluster_ms
+        return None
 
     def paths(self, prefix: str, after: str, limit: int) -> list[str]:
         """Return up to ``limit`` paths that start with ``prefix``, sorted and starting after ``after``."""

@@ -9,7 +9,7 @@ later.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain, islice
+from itertools import chain, islice, pairwise
 
 from msgspec.structs import replace
 
@@ -19,8 +19,9 @@ from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, Session
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.streams.blocks import Block, block_range, decode_block, encode_block
 from durable_streams_cluster.streams.commands import Create
-from durable_streams_cluster.streams.metadata import Gap, StreamMeta, StreamRef
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, split_by_packing
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
@@ -39,6 +40,7 @@ from durable_streams_cluster.streams.view import (
     ForkWrite,
     GroupState,
     MoveExpiry,
+    PutBlock,
     PutForkPoint,
     PutGroup,
     PutIntent,
@@ -90,6 +92,8 @@ class StreamStore:
         self._final_messages: dict[tuple[StreamRef, str], bytes] = {}
         """The staged leases by stream and producer ID. Dropped ones are absent, because nothing reads them."""
         self._records: dict[StreamRef, list[Record]] = {}
+        self._blocks: dict[StreamRef, list[PutBlock]] = {}
+        """The staged blocks in order, including those that were cut or deleted later in the batch."""
         self._usages: dict[str, OwnerUsage] = {}
         self._fork_values: dict[bytes, bytes | None] = {}
         """The staged intents, pins, fork points and outbox entries by key. None marks a deletion."""
@@ -213,6 +217,10 @@ class StreamStore:
         match write:
             case DropRecords(ref, after, upto):
                 self._drop_records(batch, ref, after, upto)
+            case PutBlock(ref, after, upto):
+                # Staged records stay in ``_records``, from which later commands and live readers get them.
+                self._delete_records(batch, ref, after, upto)
+                self._put_block(batch, write)
             case DropPrefix(ref, size):
                 start, end = keys.stream_range(ref.slot, self._epoch, ref.id)
                 _delete_range(self._kv, batch, start, end, size, has_staged_records=ref in self._records)
@@ -313,6 +321,7 @@ class StreamStore:
             for staged in (self._paths, self._metas, self._user_metadata, self._producers, self._usages):
                 staged.clear()
             self._records = {}
+            self._blocks.clear()
             if self._final_messages:
                 if committed.on_lease_stored is not None:
                     for ref, _ in self._final_messages:
@@ -331,7 +340,8 @@ class StreamStore:
     def _drop(self, batch: WriteBatch, ref: StreamRef, meta: StreamMeta) -> None:
         if meta.user_metadata_bytes:  # The key may be in this batch, where the scan of drop_stream would miss it.
             self._stage(batch, PutUserMetadata(ref, None))
-        drop_stream(self._kv, batch, self._epoch, ref, meta, has_staged_records=ref in self._records)
+        has_staged_records = ref in self._records or ref in self._blocks
+        drop_stream(self._kv, batch, self._epoch, ref, meta, has_staged_records=has_staged_records)
         if meta.owner is not None:
             self._update_usage(meta.owner, ref, None)
         self._paths[meta.path] = None
@@ -339,9 +349,38 @@ class StreamStore:
         self._records.pop(ref, None)
         self._producers.pop(ref, None)
 
-    def _drop_records(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
+    def _put_block(self, batch: WriteBatch, write: PutBlock) -> None:
+        self._blocks.setdefault(write.ref, []).append(write)
+        batch.put(_DATA, keys.extent(write.ref.slot, self._epoch, write.ref.id, write.end), write.block)
+
+    def _find_block(self, ref: StreamRef, position: int) -> Block:
+        """Return the current block that holds the byte at ``position``, which must not have been deleted."""
+        for staged in reversed(self._blocks.get(ref, ())):
+            if staged.start <= position < staged.end:
+                return decode_block(staged.block)
+        return self.committed.block_at(ref, position)
+
+    def _drop_packed(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
+        """Delete exactly the packed bytes from ``after`` to ``upto``, and rewrite the blocks that straddle either end.
+
+        The key of a remainder is the end of a byte that was never deleted, so it is in no deleted range.
+        """
+        first, last = self._find_block(ref, after), self._find_block(ref, upto - 1)
+        _delete_extents(self._kv, batch, self._epoch, ref, after, upto, has_staged_records=ref in self._blocks)
+        for block, low, high in ((first, first.edges[0], after), (last, upto, last.edges[-1])):
+            if low < high:
+                self._put_block(batch, PutBlock(ref, low, high, encode_block(block.between(low, high))))
+
+    def _delete_records(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
         start, end = keys.record_range(ref.slot, self._epoch, ref.id, after=after, upto=upto)
         _delete_range(self._kv, batch, start, end, upto - after, has_staged_records=ref in self._records)
+
+    def _drop_records(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
+        for low, high, is_packed in split_by_packing(self.meta(ref), after, upto):
+            if is_packed:
+                self._drop_packed(batch, ref, low, high)
+            else:
+                self._delete_records(batch, ref, low, high)
         staged = self._records.get(ref)
         if staged is not None:
             self._records[ref] = [record for record in staged if not after < record.end <= upto]
@@ -391,7 +430,7 @@ def drop_stream(
 ) -> None:
     """Delete all keys of a stream except its entries in the expiry and lease indexes.
 
-    Set ``has_staged_records`` if ``batch`` holds records of the stream, which a scan of ``kv`` would miss.
+    Set ``has_staged_records`` if ``batch`` holds records or blocks of the stream, which a scan of ``kv`` would miss.
     """
     batch.delete(_DATA, keys.path(ref.slot, epoch, meta.path))
     batch.delete(_DATA, keys.listing(meta.path, epoch))
@@ -399,12 +438,33 @@ def drop_stream(
     position = max(meta.own_start, meta.freed)
     producer_bytes = meta.producer_bytes  # The producer states precede the records, so they are in the first range.
     # Skip the ranges that were deleted earlier, because the store may be compacting them (``kv.DeleteRange``).
-    for gap in (Gap(-1, meta.dropped_upto), *meta.gaps) if meta.dropped_upto else meta.gaps:
-        gap_start, gap_end = keys.record_range(ref.slot, epoch, ref.id, after=gap.after, upto=gap.upto)
-        size = producer_bytes + max(0, gap.after - position)
-        _delete_range(kv, batch, start, gap_start, size, has_staged_records=has_staged_records)
-        start, position, producer_bytes = gap_end, max(position, gap.upto), 0
+    dropped = [(-1, meta.dropped_upto)] if meta.dropped_upto else []
+    dropped += [(gap.after, gap.upto) for gap in meta.gaps]
+    for after, upto in sorted([*dropped, *((packed.after, packed.upto) for packed in meta.packed)]):
+        gap_start, gap_end = keys.record_range(ref.slot, epoch, ref.id, after=after, upto=upto)
+        if start < gap_start:
+            size = producer_bytes + max(0, after - position)
+            _delete_range(kv, batch, start, gap_start, size, has_staged_records=has_staged_records)
+        start, position, producer_bytes = max(start, gap_end), max(position, upto), 0
+    if meta.packed:
+        end = keys.records_end(ref.slot, epoch, ref.id)
+        for (_, after), (upto, _) in pairwise([(0, 0), *dropped, (meta.tail, meta.tail)]):
+            for low, high, is_packed in split_by_packing(meta, after, upto):
+                if is_packed:
+                    _delete_extents(kv, batch, epoch, ref, low, high, has_staged_records=has_staged_records)
     _delete_range(kv, batch, start, end, producer_bytes + meta.tail - position, has_staged_records=has_staged_records)
+
+
+def _delete_extents(
+    kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, after: int, upto: int, *, has_staged_records: bool
+) -> None:
+    """Delete the blocks whose end position is in ``(after, upto]``."""
+    start, end = keys.extent_range(ref.slot, epoch, ref.id, after=after, upto=upto)
+    size = upto - after
+    for _, value in islice(kv.scan(_DATA, start, end), 1):  # Assume that all blocks compress like the first.
+        low, high = block_range(value)
+        size = size * len(value) // (high - low)
+    _delete_range(kv, batch, start, end, size, has_staged_records=has_staged_records)
 
 
 def _delete_range(

@@ -258,6 +258,17 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
     """ID of the compacted prefix that the draft was built from, or 0. The command is ignored if the ID is stale."""
 
 
+class Pack(msgspec.Struct, frozen=True, array_like=True, tag=60):
+    """Replace the records between the byte positions ``start`` and ``end`` with a block (see ``packing``)."""
+
+    path: str
+    stream_id: int
+    start: int
+    end: int
+    block: bytes
+    """The encoded block. If it is empty, the records stay as they are, and packing continues after them."""
+
+
 class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
     """Make an empty group one shard of a deployment. Repeating the same assignment has no effect."""
 
@@ -386,6 +397,7 @@ InternalCommand = (
     | RescheduleExpiry
     | Trim
     | Compact
+    | Pack
     | AssignSlots
     | Pin
     | Unpin
@@ -512,6 +524,7 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         other_bytes=lambda c: sum(len(record.body) + COMPACTED_RECORD_OVERHEAD_BYTES for record in c.records),
         consumes_disk_space=lambda c: bool(c.records),
     ),
+    Pack: CommandProperties[Pack](other_bytes=lambda c: len(c.block), is_expensive_to_apply=_always),
     AssignSlots: CommandProperties[AssignSlots](is_recovery_step=True),
     Pin: CommandProperties[Pin](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
     Unpin: CommandProperties[Unpin](is_expensive_to_apply=_always),

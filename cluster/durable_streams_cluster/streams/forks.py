@@ -124,13 +124,15 @@ def find_fork_point(
         end = next(view.records_after(ref, start - 1, whole=True)).end if may_share_record else start
         return ResolvedFork(ref.id, start, end)
     record = next(read.records(view, ref, source, start))
+    # ``record`` may be several packed records, of which the fork retains only the first.
+    end = next(view.records_after(ref, start, whole=True)).end if start >= source.own_start else start
     # Search only the next append, not the others that share its record.
     append = truncate_record(record, 0)
     if source.is_json:
         size = yield from _find_message_end(append.load().body, sub_offset, scans.marks(ref, start))
     else:
         size = sub_offset if sub_offset <= append.size else PAST_END
-    return ResolvedFork(ref.id, size) if size < 0 else ResolvedFork(ref.id, start + size, record.end)
+    return ResolvedFork(ref.id, size) if size < 0 else ResolvedFork(ref.id, start + size, end)
 
 
 def check_fork_point(

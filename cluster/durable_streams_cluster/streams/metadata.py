@@ -128,6 +128,13 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
     upto: int
 
 
+class PackedRange(msgspec.Struct, frozen=True, array_like=True):
+    """The byte range from ``after`` to ``upto``, whose records have been replaced with blocks (see ``packing``)."""
+
+    after: int
+    upto: int
+
+
 class LeaseHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The producer that holds a producer lease (see ``leases``)."""
 
@@ -167,6 +174,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     7. Only a stream with forks has gaps or a ``pinned_upto``. Gaps are sorted, disjoint and after ``freed``.
     8. Only an open stream that is not deleted has leases.
     9. The segments in ``inherited`` are contiguous from position 0, and end at or before the fork point.
+    10. The ranges in ``packed`` are sorted and disjoint, and end at or before ``packed_upto``.
     """
 
     path: str
@@ -230,6 +238,10 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The chain cannot be followed past that point, so this also lists older ancestors that are on this shard again.
     """
+    packed_upto: int = 0
+    """The byte position up to which packing has either packed or skipped the stream's own records."""
+    packed: tuple[PackedRange, ...] = ()
+    """The ranges that were packed. Parts of them may have been deleted since."""
 
     @property
     def tail_offset(self) -> Offset:
@@ -327,10 +339,26 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         edges = [max(self.freed, self.own_start) - 1, *(edge for gap in self.gaps for edge in (gap.after, gap.upto))]
         assert edges == sorted(set(edges)), self.gaps
         assert not self.leases or not (self.closed or self.deleted)
+        edges = [edge for packed in self.packed for edge in (packed.after, packed.upto)]
+        assert edges == sorted(set(edges)), self.packed
+        assert max(edges, default=0) <= self.packed_upto <= self.tail
         if self.inherited:
             assert [part.lo for part in self.inherited] == [0, *(part.hi for part in self.inherited[:-1])]
             assert self.parent is not None
             assert self.remote_upto <= self.parent.fork_position
+
+
+def split_by_packing(meta: StreamMeta | None, after: int, upto: int) -> list[tuple[int, int, bool]]:
+    """Split a byte range into nonempty parts ``(after, upto, is_packed)``. A compacted prefix has no ``meta``."""
+    parts = []
+    for packed in meta.packed if meta is not None else ():
+        low, high = max(after, packed.after), min(upto, packed.upto)
+        if low < high:
+            if after < low:
+                parts.append((after, low, False))
+            parts.append((low, high, True))
+            after = high
+    return [*parts, (after, upto, False)] if after < upto else parts
 
 
 def hash_path(path: str) -> int:

@@ -166,7 +166,8 @@ def find_record_after(view: SeekView, segments: Sequence[read.Segment], position
         record = view.record_time_after(segment.ref, max(position, segment.lo))
         if record is None:  # Compaction has removed all records from here to the end of the prefix.
             continue
-        start = position if segment.compacted_prefix is not None else min(position, record.end - record.size)
+        record_start = max(segment.lo, record.end - record.size)  # A compacted prefix may end inside a record.
+        start = position if segment.compacted_prefix is not None else min(position, record_start)
         return start, record if record.end <= segment.hi else record._replace(end=segment.hi)
     # Only a fork at the end of its source's compacted prefix has no record after such a range.
     return position, RecordTime(segments[-1].hi, 0, _NEVER_MS)

@@ -23,6 +23,7 @@ from durable_streams_cluster.streams import (
     intents,
     leases,
     ownership,
+    packing,
     pins,
     recovery,
     retention,
@@ -43,6 +44,7 @@ from durable_streams_cluster.streams.commands import (
     ExpireLease,
     FinishRecovery,
     Hold,
+    Pack,
     Pin,
     ReauditPin,
     Release,
@@ -124,7 +126,7 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _delete(view, command)
         case ReplaceMetadata():
             return _replace_metadata(view, command, stamp)
-        case Touch() | Expire() | ExpireLease() | RescheduleExpiry() | Trim() | Compact():
+        case Touch() | Expire() | ExpireLease() | RescheduleExpiry() | Trim() | Compact() | Pack():
             return _apply_maintenance(view, command, stamp)
         case AssignSlots():
             return Applied(*ownership.assign_slots(view.group_state(), command))
@@ -372,7 +374,7 @@ def _delete(view: StreamView, command: Delete) -> Applied:
 
 
 def _apply_maintenance(
-    view: StreamView, command: Touch | Expire | ExpireLease | RescheduleExpiry | Trim | Compact, stamp: Stamp
+    view: StreamView, command: Touch | Expire | ExpireLease | RescheduleExpiry | Trim | Compact | Pack, stamp: Stamp
 ) -> Applied:
     """Apply a command that the leader issued for one stream, unless that stream was deleted or replaced since."""
     ref, meta = _find_target(view, command.path, command.stream_id)
@@ -389,6 +391,8 @@ def _apply_maintenance(
             return _reschedule_expiry(ref, meta)
         case Trim():
             return Applied(Updated(), retention.trim(view, ref, meta, command.before))
+        case Pack():
+            return Applied(Updated(), packing.apply_pack(ref, meta, command))
         case Compact():
             return Applied(Updated(), compaction.apply_part(view, ref, meta, command, stamp))
 

@@ -187,6 +187,14 @@ StoredRecord = Record | ChunkedRecord
 """A record as a view returns it. Cut it to the part that is needed, and then call ``load``."""
 
 
+class TimedRecord(NamedTuple):
+    """A record with its cluster time and its wall time."""
+
+    record: StoredRecord
+    cluster_ms: int
+    wall_ms: int
+
+
 def _cut_boundaries(boundaries: tuple[int, ...], first: int, last: int) -> tuple[int, ...]:
     """Return the boundaries of the part of a body between the indexes ``first`` and ``last``."""
     inner = boundaries[bisect_right(boundaries, first) : bisect_left(boundaries, last)]
@@ -275,7 +283,8 @@ class StreamView(Protocol):
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[StoredRecord]:
         """Iterate over the stream's own records that end after byte ``position``, in order.
 
-        The first record is cut to start no earlier than ``position``, unless ``whole`` is set.
+        Unless ``whole`` is set, the first record is cut to start no earlier than ``position``, and packed records are
+        merged.
         """
         ...
 
@@ -325,6 +334,14 @@ class SeekView(StreamView, Protocol):
         ...
 
 
+class PackingView(Protocol):
+    """The view of the committed streams that ``packing`` needs."""
+
+    def timed_records(self, ref: StreamRef, position: int) -> Iterator[TimedRecord]:
+        """Iterate over the stream's own records that end after byte ``position``, uncut and with their times."""
+        ...
+
+
 class PutGroup(msgspec.Struct, frozen=True):
     """Set the group's counters."""
 
@@ -364,10 +381,20 @@ class PutRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record's wall time in Unix milliseconds. It never decreases within a stream."""
 
 
+class PutBlock(msgspec.Struct, frozen=True):
+    """Store an encoded block, and delete the records whose end position in bytes is in ``(start, end]``."""
+
+    ref: StreamRef
+    start: int
+    end: int
+    block: bytes
+
+
 class DropRecords(msgspec.Struct, frozen=True):
     """Delete the stream's own records whose end position in bytes is in ``(after, upto]``.
 
-    A record that extends past ``upto`` is kept intact until a later range includes its end.
+    A record that extends past ``upto`` is kept intact until a later range includes its end. Packed data is
+    cut exactly at both positions.
     """
 
     ref: StreamRef
@@ -489,6 +516,7 @@ Write = (
     | PutMeta
     | PutUserMetadata
     | PutRecord
+    | PutBlock
     | DropRecords
     | DropPrefix
     | PutProducer

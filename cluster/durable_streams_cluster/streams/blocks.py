@@ -1,0 +1,175 @@
+"""The format of a block: consecutive records of one stream, compressed together (docs/design/storage.md#packed-blocks).
+
+A block starts with the format byte, a CRC-32 of everything after it, and the start and end positions (u64). The rest is
+one Zstandard frame that holds ``_Columns`` as a MessagePack array.
+"""
+
+import sys
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+from operator import add, sub
+from struct import Struct
+from typing import Annotated, NamedTuple
+from zlib import crc32
+
+import msgspec
+
+from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.streams.view import Record, TimedRecord
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+MAX_BLOCK_BYTES = 256 * KIB
+MAX_BLOCK_APPENDS = 4_096
+"""The two limits bound the work of a small read, which decodes a whole block, and of a trim, which rewrites one."""
+MAX_BLOCK_MEMORY_BYTES = 3 * MAX_BLOCK_BYTES
+"""An upper bound on the memory of a decoded block together with its encoded form."""
+_MAX_DECOMPRESSED_BYTES = MAX_BLOCK_BYTES + 32 * MAX_BLOCK_APPENDS
+_MAX_MERGED_APPENDS = 250
+"""Maximum appends per record of ``Block.merged_records``, because readers check their limits between records."""
+_ZSTD_LEVEL = 3
+
+_FORMAT_BYTE = bytes([7])  # The lower numbers are the record formats of ``storage.codecs``.
+_PREFIX = Struct(">cI")
+_RANGE = Struct(">QQ")
+_HEADER_BYTES = _PREFIX.size + _RANGE.size
+_MSGPACK_ARRAY_OF_FIVE = b"\x95"
+
+_Counts = Annotated[list[Annotated[int, msgspec.Meta(gt=0)]], msgspec.Meta(min_length=1, max_length=MAX_BLOCK_APPENDS)]
+
+
+class _Columns(NamedTuple):
+    append_sizes: _Counts
+    appends_per_record: _Counts
+    cluster_ms_deltas: list[int]
+    clock_offset_deltas: list[int]
+    """The changes of wall time minus cluster time, which are nearly always 0."""
+    body: bytes
+
+
+_decoder = msgspec.msgpack.Decoder(_Columns)
+
+
+class Block(msgspec.Struct, frozen=True):
+    """A decoded block. All positions are byte positions in the stream."""
+
+    body: bytes
+    edges: Sequence[int]
+    """The start position of the block, and then the end position of each append."""
+    record_edges: Sequence[int]
+    """The index in ``edges`` of the start of the block, and then of the end of each record."""
+    cluster_ms: Sequence[int]
+    wall_ms: Sequence[int]
+
+    @classmethod
+    def from_records(cls, records: Sequence[TimedRecord]) -> "Block":
+        """Build a block from one or more consecutive records."""
+        stored, cluster_ms, wall_ms = zip(*records, strict=True)
+        edges, record_edges = [stored[0].start], [0]
+        for record in stored:
+            edges += record.ends if record.boundaries else (record.end,)
+            record_edges.append(len(edges) - 1)
+        return cls(b"".join(record.body for record in stored), edges, record_edges, cluster_ms, wall_ms)
+
+    @property
+    def memory_bytes(self) -> int:
+        """An upper bound on the memory of a block that ``decode_block`` returned."""
+        return KIB + len(self.body) + 36 * len(self.edges)
+
+    def record_index(self, position: int) -> int:
+        """Return the index of the first record that ends after ``position``, or the number of records."""
+        return max(0, bisect_left(self.record_edges, bisect_right(self.edges, position)) - 1)
+
+    def record(self, index: int) -> TimedRecord:
+        """Return a record as it was stored before packing."""
+        record = self._merge(self.record_edges[index], self.record_edges[index + 1])
+        return TimedRecord(record, self.cluster_ms[index], self.wall_ms[index])
+
+    def records_after(self, position: int) -> Iterator[TimedRecord]:
+        """Iterate over the original records that end after ``position``."""
+        return map(self.record, range(self.record_index(position), len(self.wall_ms)))
+
+    def merged_records(self, position: int) -> Iterator[Record]:
+        """Yield the data after ``position`` as a few records of many appends, which is much faster to read."""
+        count = len(self.edges) - 1
+        for first in range(max(0, bisect_right(self.edges, position) - 1), count, _MAX_MERGED_APPENDS):
+            yield self._merge(first, min(count, first + _MAX_MERGED_APPENDS)).between(position, self.edges[-1])
+
+    def _merge(self, first: int, last: int) -> Record:
+        """Return the appends between two indexes of ``edges`` as one record."""
+        base, start, end = self.edges[0], self.edges[first], self.edges[last]
+        boundaries = tuple(map((-start).__add__, self.edges[first + 1 : last])) if last > first + 1 else ()
+        return Record(end, self.body[start - base : end - base], boundaries)
+
+    def between(self, low: int, high: int) -> "Block":
+        """Return the part between two different positions within the block."""
+        first_edge, last_edge = bisect_right(self.edges, low), bisect_left(self.edges, high)
+        first, last = self.record_index(low), self.record_index(high - 1) + 1
+        edges = [low, *self.edges[first_edge:last_edge], high]
+        record_edges = [0, *(edge - first_edge + 1 for edge in self.record_edges[first + 1 : last]), len(edges) - 1]
+        body = self.body[low - self.edges[0] : high - self.edges[0]]
+        return Block(body, edges, record_edges, self.cluster_ms[first:last], self.wall_ms[first:last])
+
+
+def _deltas(values: Sequence[int]) -> list[int]:
+    return list(map(sub, values[1:], values))
+
+
+def _running_sums(deltas: Iterable[int], initial: int | None = None) -> Sequence[int]:
+    return array("q", list(accumulate(deltas, initial=initial)))
+
+
+def encode_block(block: Block) -> bytes:
+    """Encode a block. The result may differ between versions of Zstandard."""
+    columns = _Columns(
+        _deltas(block.edges),
+        _deltas(block.record_edges),
+        _deltas([0, *block.cluster_ms]),
+        _deltas([0, *map(sub, block.wall_ms, block.cluster_ms)]),
+        block.body,
+    )
+    compressor = zstd.ZstdCompressor(_ZSTD_LEVEL)
+    parts = [_RANGE.pack(block.edges[0], block.edges[-1]), compressor.compress(_MSGPACK_ARRAY_OF_FIVE)]
+    # The flush gives each column its own entropy tables.
+    parts += [compressor.compress(msgspec.msgpack.encode(column), compressor.FLUSH_BLOCK) for column in columns]
+    content = b"".join((*parts, compressor.flush()))
+    return _PREFIX.pack(_FORMAT_BYTE, crc32(content)) + content
+
+
+def is_intact(value: bytes) -> bool:
+    """Return whether a value has the format byte and the checksum of a block."""
+    return len(value) > _HEADER_BYTES and _PREFIX.unpack_from(value) == (_FORMAT_BYTE, crc32(value[_PREFIX.size :]))
+
+
+def block_range(value: bytes) -> tuple[int, int]:
+    """Return the start and end positions of an encoded block, or raise ``CorruptData``."""
+    if not is_intact(value):
+        raise CorruptData("cannot decode block: unknown format or checksum mismatch")
+    return _RANGE.unpack_from(value, _PREFIX.size)
+
+
+def decode_block(value: bytes) -> Block:
+    """Decode a block, or raise ``CorruptData``."""
+    start, end = block_range(value)
+    decompressor = zstd.ZstdDecompressor()
+    try:
+        columns = _decoder.decode(decompressor.decompress(value[_HEADER_BYTES:], _MAX_DECOMPRESSED_BYTES))
+        edges, record_edges = _running_sums(columns.append_sizes, start), _running_sums(columns.appends_per_record, 0)
+        cluster_ms = _running_sums(columns.cluster_ms_deltas)
+        wall_ms = _running_sums(map(add, columns.cluster_ms_deltas, columns.clock_offset_deltas))
+    except (zstd.ZstdError, msgspec.DecodeError, OverflowError) as error:
+        raise CorruptData(f"cannot decode block: {error}") from error
+    if not (
+        decompressor.eof
+        and edges[-1] == end == start + len(columns.body)
+        and record_edges[-1] == len(columns.append_sizes)
+        and len(columns.appends_per_record) == len(cluster_ms) == len(columns.clock_offset_deltas)
+    ):
+        raise CorruptData("cannot decode block: its columns are truncated or inconsistent")
+    return Block(columns.body, edges, record_edges, cluster_ms, wall_ms)
