@@ -373,6 +373,14 @@ class AppendRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class TrimRequest:
+    """A request to discard a stream's data before ``offset``."""
+
+    path: str
+    offset: Offset
+
+
+@dataclass(frozen=True, slots=True)
 class ReplaceMetadataRequest:
     """A request to replace a stream's user metadata."""
 

@@ -47,6 +47,36 @@ async def test_listing_reports_fork_lineage(target: str) -> None:
         assert (fork.forked_from, fork.fork_offset, fork.fork_count) == (path, source.next_offset, 0)
 
 
+async def test_trim_is_idempotent_and_spares_forks(target: str) -> None:
+    async with client_and_path(target) as (client, path):
+        stream = await create_text_stream(client, path)
+        first, second, _ = [(await stream.append(text)).next_offset for text in ("ab", "cd", "ef")]
+        await stream.fork(f"{path}/fork")
+        await stream.close()
+        assert [await stream.trim(before=offset) for offset in (second, second, first)] == [second] * 3
+        assert (await stream.read()).data == b"ef"
+        assert (await client.stream(f"{path}/fork").read()).data == b"abcdef"
+        with pytest.raises(e.RetentionGoneError):
+            await stream.read(first)
+
+
+async def test_trim_rejects_invalid_offsets(target: str) -> None:
+    async with client_and_path(target) as (client, path):
+        stream = await create_text_stream(client, path, "a")
+        old = (await stream.head()).offset
+        await stream.delete()
+        with pytest.raises(e.StreamNotFoundError):
+            await stream.trim(before=old)
+        await create_text_stream(client, path, "ab", "cd")
+        stem = (await stream.head()).offset[:-1]
+        await stream.trim(before=f"{stem}2")
+        rules = {old: "earlier stream", f"{stem}3": "append boundary", f"{stem}5": "past the", NOW: "must be an offset"}
+        for offset, rule in rules.items():
+            with pytest.raises(e.BadRequestError, match=rule):
+                await stream.trim(before=offset)
+        assert (await stream.read()).data == b"cd"
+
+
 async def test_user_metadata_is_set_replaced_and_listed(target: str) -> None:
     async with client_and_path(target) as (client, path):
         stream, initial = client.stream(path), {"title": "Troms\u00f8 \U0001f600\x7f", "tags": [1]}

@@ -52,6 +52,8 @@ def _check_request(request: pb.WriteRequest) -> None:
             command = wire.decode_small_write(request.replace_metadata, LIMITS)
             assert isinstance(command, ReplaceMetadata)
             check_user_metadata(command.user_metadata, request.replace_metadata.metadata.encode())
+        case "trim":
+            command = wire.decode_small_write(request.trim, LIMITS)
         case "renew_lease":
             renewal = wire.decode_small_write(request.renew_lease, LIMITS)
             assert isinstance(renewal, RenewLease)

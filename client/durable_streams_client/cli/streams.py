@@ -50,6 +50,7 @@ def register(root: CommandParser) -> None:
     root.add_command("head", "show the state of a stream", _configure_head)
     root.add_command("metadata", "show or replace the user metadata of a stream", _configure_metadata)
     root.add_command("renew", "renew the writer lease of a stream", _configure_renew)
+    root.add_command("trim", "discard the data of a stream before an offset", _configure_trim)
     root.add_command("close", "close a stream to further appends", _configure_close)
     root.add_command("delete", "delete a stream", _configure_delete)
     root.add_command("fork", "fork a stream", _configure_fork)
@@ -266,6 +267,13 @@ def _configure_renew(parser: CommandParser) -> None:
     add_path_argument(parser)
     description = "Send one heartbeat for the writer lease of a stream that was created with --lease."
     _define(parser, _renew, description, "durable-streams renew job/1")
+
+
+def _configure_trim(parser: CommandParser) -> None:
+    add_path_argument(parser)
+    parser.add_argument("--before", metavar="OFFSET", required=True, help="the first offset to keep")
+    description = "Permanently discard the data before an offset, and print the earliest retained offset."
+    _define(parser, _trim, description, "durable-streams trim chat/1 --before 0000000000000001_0000000000000042")
 
 
 def _configure_close(parser: CommandParser) -> None:
@@ -527,6 +535,11 @@ async def _metadata(client: Client, options: argparse.Namespace) -> int:
         raise ValueError("--if-match requires JSON, the new metadata")
     info = await stream.head()
     return _print_result(options, info.metadata_json, metadata=info.metadata, metadataVersion=info.metadata_version)
+
+
+async def _trim(client: Client, options: argparse.Namespace) -> int:
+    first_offset = await client.stream(options.path).trim(before=options.before)
+    return _print_result(options, first_offset, firstOffset=first_offset)
 
 
 async def _renew(client: Client, options: argparse.Namespace) -> int:

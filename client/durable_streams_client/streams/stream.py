@@ -28,6 +28,7 @@ from durable_streams_client.types import (
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
+    TrimRequest,
     WriterLease,
 )
 
@@ -221,6 +222,28 @@ class Stream:
             OutcomeUnknownError: The request may or may not have taken effect.
         """
         return await self._session.transport.delete(self.path, self._session.timeout(timeout_s))
+
+    async def trim(self, *, before: Offset, timeout_s: float | None = None) -> Offset:
+        """Permanently discard the data before an offset, even if the stream is closed.
+
+        The remaining data keeps its offsets, and forks keep what they inherit. A read from an earlier offset then
+        raises ``RetentionGoneError``. The call is idempotent, and needs the ``delete`` scope.
+
+        Args:
+            before: The first offset to keep, such as the ``next_offset`` of a page or an append.
+            timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The earliest retained offset. It is after ``before`` if the stream had already been trimmed further.
+
+        Raises:
+            BadRequestError: ``before`` is inside an append, is past the tail or belongs to another stream, or the
+                stream has the ``compact-state`` policy.
+            StreamNotFoundError: The stream does not exist.
+            UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: The request may or may not have taken effect. Repeat it.
+        """
+        return await self._session.transport.trim(TrimRequest(self.path, before), self._session.timeout(timeout_s))
 
     async def replace_metadata(
         self, metadata: Metadata, *, if_match: str | None = None, timeout_s: float | None = None

@@ -25,6 +25,7 @@ from durable_streams_client.types import (
     SubscriptionLeaseGrant,
     SubscriptionLeaseRef,
     SubscriptionSpec,
+    TrimRequest,
 )
 
 DEFAULT_TARGET = "127.0.0.1:4438"
@@ -112,6 +113,10 @@ class Transport(Protocol):
 
     def delete(self, path: str, timeout_s: float) -> Awaitable[bool]:
         """Delete a stream. Return whether its data is retained for forks."""
+        ...
+
+    def trim(self, request: TrimRequest, timeout_s: float) -> Awaitable[Offset]:
+        """Trim a stream, and return its earliest retained offset."""
         ...
 
     def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> Awaitable[str]:

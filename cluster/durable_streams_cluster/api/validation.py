@@ -26,7 +26,7 @@ from durable_streams_cluster.common.limits import (
 )
 from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.streams import json_mode, offsets
-from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, CommandProperties, WriteCommand
+from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, CommandProperties, Trim, WriteCommand
 from durable_streams_cluster.streams.metadata import is_json
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_proto.slots import DIRECTORY_STREAM
@@ -186,6 +186,12 @@ def parse_offset(text: str, field: str, rule: str) -> Offset:
         return offsets.parse(text)
     except ValueError:
         raise BadRequest(field, rule) from None
+
+
+def parse_trim(path: str, text: str, field: str) -> Trim:
+    """Return the command that trims a stream before the offset ``text``. ``now`` would not be idempotent."""
+    offset = parse_offset(text, field, f"must be an offset of this stream: {offsets.FORMAT_HINT}")
+    return Trim(path, None, offset.position, offset.generation)
 
 
 # --------------------------------------------------------------------------------------------------------------- reads

@@ -37,11 +37,12 @@ from durable_streams_cluster.streams.outcomes import (
     Outcome,
     SlotsAssigned,
     SlotsConflict,
+    Trimmed,
     Updated,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
 
-SmallWrite = pb.DeleteRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
+SmallWrite = pb.DeleteRequest | pb.TrimRequest | pb.ReplaceMetadataRequest | pb.RenewLeaseRequest
 """The write requests that are decoded at once, because they need neither a thread nor a stream's metadata."""
 WriteOperation = pb.CreateRequest | pb.AppendRequest | SmallWrite
 
@@ -49,6 +50,7 @@ REQUIRED_SCOPES: Mapping[type, Operation] = {
     pb.CreateRequest: "create",
     pb.AppendRequest: "append",
     pb.DeleteRequest: "delete",
+    pb.TrimRequest: "delete",
     pb.ReplaceMetadataRequest: "append",
     pb.RenewLeaseRequest: "append",
     pb.HeadRequest: "read",
@@ -71,7 +73,7 @@ def body_size(request: WriteOperation) -> int:
     match request:
         case pb.CreateRequest():
             return len(request.body) + len(request.metadata.encode()) + len(request.lease.final_message)
-        case pb.DeleteRequest():
+        case pb.DeleteRequest() | pb.TrimRequest():
             return 0
         case pb.ReplaceMetadataRequest():
             return len(request.metadata.encode())
@@ -84,6 +86,8 @@ def decode_small_write(request: SmallWrite, limits: Limits) -> WriteCommand:
     match request:
         case pb.DeleteRequest():
             return Delete(request.path)
+        case pb.TrimRequest():
+            return validation.parse_trim(request.path, request.offset, "offset")
         case pb.ReplaceMetadataRequest():
             return _decode_replace_metadata(request)
         case pb.RenewLeaseRequest():
@@ -285,6 +289,7 @@ EncodedOutcome = (
     pb.AppendResponse
     | pb.CreateResponse
     | pb.DeleteResponse
+    | pb.TrimResponse
     | pb.ReplaceMetadataResponse
     | pb.RenewLeaseResponse
     | pb.Error
@@ -292,6 +297,7 @@ EncodedOutcome = (
 _RESULT_FIELDS: Mapping[type, str] = {
     pb.CreateResponse: "create",
     pb.DeleteResponse: "delete",
+    pb.TrimResponse: "trim",
     pb.ReplaceMetadataResponse: "replace_metadata",
     pb.RenewLeaseResponse: "renew_lease",
     pb.Error: "error",
@@ -314,6 +320,8 @@ def encode_outcome(outcome: Outcome) -> EncodedOutcome:
             )
         case Deleted(soft):
             return pb.DeleteResponse(soft=soft)
+        case Trimmed(first_offset):
+            return pb.TrimResponse(first_offset=str(first_offset))
         case MetadataReplaced(version):
             return pb.ReplaceMetadataResponse(metadata_version=version)
         case LeaseRenewed(duration_ms):

@@ -27,7 +27,15 @@ from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest, v
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.write import count_append
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata, WriteCommand
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Create,
+    Delete,
+    RenewLease,
+    ReplaceMetadata,
+    Trim,
+    WriteCommand,
+)
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
@@ -53,6 +61,7 @@ class LinkGuard:
             Create: self._check_create,
             RenewLease: self._check_renew_lease,
             Delete: lambda _: None,
+            Trim: lambda trim: _check_offset(Offset(trim.generation, trim.before), "offset"),
             ReplaceMetadata: _check_replace_metadata,
         }
         """The check of each command other than ``Append`` that a gateway may send, by its exact type."""

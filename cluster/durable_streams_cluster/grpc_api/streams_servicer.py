@@ -60,6 +60,9 @@ class _StreamsServicer(StreamsServicer):
     async def ReplaceMetadata(self, request: pb.ReplaceMetadataRequest, context: Context) -> pb.ReplaceMetadataResponse:  # noqa: N802
         return cast("pb.ReplaceMetadataResponse", await self._execute("ReplaceMetadata", request, context))
 
+    async def Trim(self, request: pb.TrimRequest, context: Context) -> pb.TrimResponse:  # noqa: N802
+        return cast("pb.TrimResponse", await self._execute("Trim", request, context))
+
     async def RenewLease(self, request: pb.RenewLeaseRequest, context: Context) -> pb.RenewLeaseResponse:  # noqa: N802
         return cast("pb.RenewLeaseResponse", await self._execute("RenewLease", request, context))
 

@@ -173,6 +173,7 @@ class HttpApp:
                 "stream.head": Route(_require("read"), self._head),
                 "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
                 "stream.renew_lease": self._update_route("append", self._renew_lease),
+                "stream.trim": self._update_route("delete", self._trim, "Stream-Trim-Before"),
                 "stream.delete": self._update_route("delete", self._delete),
                 "stream.list": Route(_authorize_list, self._list),
                 # Its streams and prefixes are authorized one by one.
@@ -325,6 +326,8 @@ class HttpApp:
         path = self._path_cache[request.path]
         if request.method not in _STREAM_ROUTES:
             raise RequestRejected(_not_allowed())
+        if request.method == "PATCH" and b"stream-trim-before" in request.headers:
+            return "stream.trim", path
         if request.method == "PATCH" and b"stream-lease" in request.headers:
             return "stream.renew_lease", path
         return _STREAM_ROUTES[request.method], path
@@ -408,6 +411,9 @@ class HttpApp:
         if command.final_message and not body:
             self.auth.charge(principal, append_bytes=len(command.final_message))
         return responses.from_outcome(await self._streams.submit(command))
+
+    async def _trim(self, request: Request, path: str, _principal: Principal) -> Response:
+        return responses.from_outcome(await self._streams.submit(requests.decode_trim(path, request.headers)))
 
     async def _delete(self, _request: Request, path: str, _principal: Principal) -> Response:
         return responses.from_outcome(await self._streams.submit(Delete(path)))

@@ -22,6 +22,7 @@ _HEADER_NAMES: Mapping[bytes, str] = {
         "Stream-Expected-Offset",
         "Stream-Incarnation",
         "Stream-Record-Match",
+        "Stream-Trim-Before",  # A DELETE that ignored it would delete the whole stream.
     )
 }
 """The known condition headers, of this server and of others, by lower-case name."""

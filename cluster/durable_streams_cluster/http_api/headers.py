@@ -31,6 +31,7 @@ SINGLE_VALUED = frozenset(
         b"stream-lease-duration",
         b"stream-lease-final-message",
         b"stream-seq",
+        b"stream-trim-before",
         b"if-match",
         b"stream-expected-offset",
         b"last-event-id",
@@ -63,7 +64,7 @@ ALLOWED = (
     b"Content-Type, Authorization, If-None-Match, If-Match, Stream-Seq, Stream-TTL, Stream-Expires-At, Stream-Closed, "
     b"Producer-Id, Producer-Epoch, Producer-Seq, Stream-Forked-From, Stream-Fork-Offset, Stream-Fork-Sub-Offset, "
     b"Upstream-URL, Upstream-Method, Upstream-Authorization, Last-Event-ID, Stream-Metadata, Content-Encoding, "
-    b"Stream-Lease, Stream-Lease-Duration, Stream-Lease-Final-Message, Stream-Expected-Offset"
+    b"Stream-Lease, Stream-Lease-Duration, Stream-Lease-Final-Message, Stream-Expected-Offset, Stream-Trim-Before"
 )
 
 ALLOW_ANY_ORIGIN = (b"access-control-allow-origin", b"*")

@@ -26,6 +26,7 @@ from durable_streams_cluster.streams.commands import (
     LeaseTerms,
     RenewLease,
     ReplaceMetadata,
+    Trim,
 )
 from durable_streams_cluster.streams.offsets import Offset
 
@@ -233,6 +234,15 @@ def decode_replace_metadata(path: str, headers: Headers) -> ReplaceMetadata:
     if user_metadata is None:
         raise BadRequest("Stream-Metadata", "is required on PATCH; send {} to clear the metadata")
     return ReplaceMetadata(path, user_metadata, h.metadata_if_match(headers))
+
+
+def decode_trim(path: str, headers: Headers) -> Trim:
+    """Decode a PATCH request with Stream-Trim-Before (a protocol extension)."""
+    unsupported = (*_UNSUPPORTED_PATCH_HEADERS, *_LEASE_TERMS_HEADERS, "Stream-Lease", "Stream-Metadata")
+    _reject_headers(headers, unsupported, "cannot be combined with Stream-Trim-Before")
+    if has_body(headers):
+        raise BadRequest("body", "must be empty with Stream-Trim-Before")
+    return validation.parse_trim(path, headers[b"stream-trim-before"].decode("latin-1"), "Stream-Trim-Before")
 
 
 def decode_append(path: str, headers: Headers, body: bytes, limits: Limits) -> Append:

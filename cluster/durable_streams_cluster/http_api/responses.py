@@ -49,6 +49,7 @@ from durable_streams_cluster.streams.outcomes import (
     StreamClosed,
     StreamFull,
     TooManyLeases,
+    Trimmed,
     TypeMismatch,
     Updated,
 )
@@ -257,6 +258,8 @@ def from_outcome(outcome: Outcome, location: bytes = b"", append: Append | None 
             return response
         case Created():
             return created(outcome, location)
+        case Trimmed(first):
+            return Response(204, [*COMMON, first_offset(first)])
         case MetadataReplaced(version):
             return Response(204, [*COMMON, metadata_version(version)])
         case LeaseRenewed(duration_ms):

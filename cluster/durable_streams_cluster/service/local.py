@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -77,7 +78,7 @@ from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.blocks import MAX_BLOCK_MEMORY_BYTES
-from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, Create, WriteCommand
+from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, Create, Trim, WriteCommand
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
@@ -234,6 +235,9 @@ class LocalStreamService:
 
     def _bind(self, command: WriteCommand, size: int) -> WriteFuture:
         """Bind a destructive write to the streams that exist now. Later writes to its path wait for it."""
+        if type(command) is Trim:
+            resolve = partial(self._resolve_trim, command, self._binder.prepare(command))
+            return self._binding.defer(command, size, resolve, self._submit_bound)
         if needs_binding(command):
             is_view_current = self._group.is_sole_voter and self._group.is_active_leader
             if not is_view_current or command.path in self._binder.pending_creates:
@@ -242,6 +246,13 @@ class LocalStreamService:
         if command.path in self._binding.last_by_path:
             return self._binding.defer(command, size, None, self._submit_bound)
         return self._submit_bound(command, size)
+
+    async def _resolve_trim(self, command: Trim, bind: Callable[[], Awaitable[WriteCommand]]) -> Trim:
+        """Bind a trim to the stream at its path, and check its offset. Without a stream, applying the trim fails."""
+        if needs_binding(command):
+            command = cast("Trim", await bind())
+        lookup = await self.expiry.lookup(command.path)
+        return await self.retention.resolve_trim(command, *lookup) if isinstance(lookup, tuple) else command
 
     def _validate(self, command: WriteCommand, size: int) -> WriteFuture:
         """Check a write against its prefix policy. Raises BadRequest if the policy rejects it."""

@@ -1,4 +1,4 @@
-"""Enforcement of size and age retention.
+"""Enforcement of size and age retention, and validation of the trims that clients request.
 
 To trim a stream is to discard its oldest appends, which advances its head (the first retained byte position). The
 limits come from prefix policies, each of which configures all streams whose paths start with a given prefix.
@@ -13,7 +13,10 @@ import contextlib
 from collections import OrderedDict
 from itertools import islice
 
+from msgspec.structs import replace
+
 from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -25,9 +28,10 @@ from durable_streams_cluster.service.scan import (
     is_stored_data_unchanged,
     run_slices,
 )
-from durable_streams_cluster.streams import retention
+from durable_streams_cluster.streams import read, retention
 from durable_streams_cluster.streams.commands import Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.offsets import Offset
 
 STREAMS_PER_SLICE = 50
 """Number of streams that a round checks before it yields to the event loop.
@@ -73,6 +77,34 @@ class RetentionManager:
             _, meta = stream
             if retention.needs_trim(meta, retain_bytes):
                 self._trim_queue[path] = None
+
+    async def resolve_trim(self, command: Trim, ref: StreamRef, meta: StreamMeta) -> Trim:
+        """Check the offset of a client's trim, and return the command for the stream ``ref``.
+
+        The state machine cannot do this, because the append at the offset may be packed or on another shard. The result
+        stays valid, because appends are immutable.
+
+        Raises:
+            BadRequest: The stream cannot be trimmed at this offset.
+            Unavailable: The offset is in data that a fork inherits from a shard that does not answer.
+        """
+        if self._policies.for_path(command.path).compact_state is not None:
+            raise BadRequest("path", "has the compact-state policy, so a trim would lose rows; append delete events")
+        view, offset = self._group.view, Offset(command.generation, command.before)
+        compacted_upto = read.compacted_upto(view, ref, meta)
+        if offset.position < meta.head:  # The data is gone already, which is a success if it was this stream's.
+            status = read.classify_by_metadata(view, replace(meta, head=0), offset)
+        else:
+            status = await self._inherited.classify_offset(ref, meta, offset)
+        if status is read.OffsetStatus.GONE:
+            raise BadRequest("offset", "belongs to another stream, an earlier stream at this path, or lost data")
+        if status is read.OffsetStatus.BEYOND_TAIL:
+            raise BadRequest("offset", f"is past the stream's tail, which is {meta.tail_offset}")
+        if status is read.OffsetStatus.INSIDE_APPEND:
+            raise BadRequest("offset", "is not an append boundary; use the next offset of a read or an append")
+        if meta.head < offset.position < compacted_upto:
+            raise BadRequest("offset", f"is inside compacted data; trim at {meta.offset_at(compacted_upto)} or later")
+        return replace(command, stream_id=ref.id)
 
     async def run_round(self) -> None:
         """Check one batch of streams, and trim those that exceed their size or age limit.

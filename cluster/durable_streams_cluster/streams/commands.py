@@ -220,8 +220,13 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, tag=23):
     """Discard the data before byte position ``before``, which must be an append boundary."""
 
     path: str
-    stream_id: int
+    stream_id: int | None
+    """ID of the stream in which the proposing node has checked the boundary. None in a client's request."""
     before: int
+    generation: int = 0
+    """In a client's request, the generation of the offset at ``before`` (see ``RetentionManager.resolve_trim``)."""
+    max_stream_id: int | None = None
+    """Same meaning as ``Append.max_stream_id``."""
 
 
 class CompactedRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -383,7 +388,7 @@ class FinishRecovery(msgspec.Struct, frozen=True, array_like=True, tag=50):
     path: ClassVar[str] = ""
 
 
-WriteCommand = Create | Append | RenewLease | Delete | ReplaceMetadata
+WriteCommand = Create | Append | RenewLease | Delete | ReplaceMetadata | Trim
 """The commands that ``StreamService.submit`` and links accept.
 
 Each addresses the stream at its ``path``. The leader first expires that stream if it is due, and the state machine
@@ -395,7 +400,6 @@ InternalCommand = (
     | Touch
     | Expire
     | RescheduleExpiry
-    | Trim
     | Compact
     | Pack
     | AssignSlots
@@ -519,7 +523,9 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
     Touch: CommandProperties[Touch](),
     Expire: CommandProperties[Expire](is_expensive_to_apply=_always),
     RescheduleExpiry: CommandProperties[RescheduleExpiry](),
-    Trim: CommandProperties[Trim](is_expensive_to_apply=_always),
+    Trim: CommandProperties[Trim](
+        is_expensive_to_apply=_always, is_destructive=_always, removes_data=True, node_only_fields=("stream_id",)
+    ),
     Compact: CommandProperties[Compact](
         other_bytes=lambda c: sum(len(record.body) + COMPACTED_RECORD_OVERHEAD_BYTES for record in c.records),
         consumes_disk_space=lambda c: bool(c.records),

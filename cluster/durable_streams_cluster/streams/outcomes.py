@@ -45,6 +45,12 @@ class UnpinQueued(Deleted, frozen=True):
     unpin: Unpin
 
 
+class Trimmed(msgspec.Struct, frozen=True):
+    """The trim was applied, and the stream now starts at ``first_offset``."""
+
+    first_offset: Offset
+
+
 class MetadataReplaced(msgspec.Struct, frozen=True):
     """The user metadata was replaced, and now has this version."""
 
@@ -58,7 +64,7 @@ class LeaseRenewed(msgspec.Struct, frozen=True):
 
 
 class Updated(msgspec.Struct, frozen=True):
-    """An internal command, such as a touch, trim or compaction, was applied and has deleted no stream.
+    """An internal command, such as a touch or compaction, was applied and has deleted no stream.
 
     Its subclasses carry the results of the steps that span shards. No client receives one.
     """
@@ -269,5 +275,14 @@ Rejected = (
     | ForkRejected
 )
 Outcome = (
-    Created | Appended | Deleted | MetadataReplaced | LeaseRenewed | Updated | SlotsAssigned | SlotsConflict | Rejected
+    Created
+    | Appended
+    | Deleted
+    | Trimmed
+    | MetadataReplaced
+    | LeaseRenewed
+    | Updated
+    | SlotsAssigned
+    | SlotsConflict
+    | Rejected
 )

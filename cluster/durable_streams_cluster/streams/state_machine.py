@@ -79,6 +79,7 @@ from durable_streams_cluster.streams.outcomes import (
     RetryableRejection,
     SoftDeleted,
     StreamFull,
+    Trimmed,
     Updated,
     WouldStoreData,
 )
@@ -124,9 +125,11 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return _renew_lease(view, command, stamp)
         case Delete():
             return _delete(view, command)
+        case Trim():
+            return _trim(view, command)
         case ReplaceMetadata():
             return _replace_metadata(view, command, stamp)
-        case Touch() | Expire() | ExpireLease() | RescheduleExpiry() | Trim() | Compact() | Pack():
+        case Touch() | Expire() | ExpireLease() | RescheduleExpiry() | Compact() | Pack():
             return _apply_maintenance(view, command, stamp)
         case AssignSlots():
             return Applied(*ownership.assign_slots(view.group_state(), command))
@@ -373,8 +376,18 @@ def _delete(view: StreamView, command: Delete) -> Applied:
     return Applied(*forks.delete_stream(view, ref, meta), (meta.path,))
 
 
+def _trim(view: StreamView, command: Trim) -> Applied:
+    ref, meta = _find_incarnation(view, command)
+    if meta is not None and meta.deleted:
+        return Applied(SoftDeleted())
+    if ref is None or meta is None or ref.id != command.stream_id:
+        return Applied(NotFound())
+    writes = retention.trim(view, ref, meta, command.before)
+    return Applied(Trimmed(meta.offset_at(command.before if writes else meta.head)), writes)
+
+
 def _apply_maintenance(
-    view: StreamView, command: Touch | Expire | ExpireLease | RescheduleExpiry | Trim | Compact | Pack, stamp: Stamp
+    view: StreamView, command: Touch | Expire | ExpireLease | RescheduleExpiry | Compact | Pack, stamp: Stamp
 ) -> Applied:
     """Apply a command that the leader issued for one stream, unless that stream was deleted or replaced since."""
     ref, meta = _find_target(view, command.path, command.stream_id)
@@ -389,8 +402,6 @@ def _apply_maintenance(
             return _expire_lease(view, ref, meta, command, stamp)
         case RescheduleExpiry():
             return _reschedule_expiry(ref, meta)
-        case Trim():
-            return Applied(Updated(), retention.trim(view, ref, meta, command.before))
         case Pack():
             return Applied(Updated(), packing.apply_pack(ref, meta, command))
         case Compact():
@@ -411,7 +422,7 @@ def _reschedule_expiry(ref: StreamRef, meta: StreamMeta) -> Applied:
 
 
 def _find_incarnation(
-    view: StreamView, command: Delete | RenewLease | ReplaceMetadata
+    view: StreamView, command: Delete | RenewLease | ReplaceMetadata | Trim
 ) -> tuple[StreamRef | None, StreamMeta | None]:
     """Return the stream at a write's path, or Nones if there is none or it is newer than the write allows."""
     ref = view.find(command.path)

@@ -634,6 +634,49 @@ class ReplaceMetadataResponse(_message.Message):
 Global___ReplaceMetadataResponse: _TypeAlias = ReplaceMetadataResponse  # noqa: Y015
 
 @_typing.final
+class TrimRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    offset: _builtins.str
+    """The first offset to keep. It must be an append boundary of this stream."""
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        offset: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrimRequest: _TypeAlias = TrimRequest  # noqa: Y015
+
+@_typing.final
+class TrimResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_OFFSET_FIELD_NUMBER: _builtins.int
+    first_offset: _builtins.str
+    """The earliest retained offset. It is after the requested one if the stream had already been trimmed further."""
+    def __init__(
+        self,
+        *,
+        first_offset: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_offset", b"first_offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrimResponse: _TypeAlias = TrimResponse  # noqa: Y015
+
+@_typing.final
 class LeaseHolder(_message.Message):
     """The producer that holds a producer lease. The fields are as in Producer."""
 
@@ -1432,6 +1475,7 @@ class WriteRequest(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     REPLACE_METADATA_FIELD_NUMBER: _builtins.int
     RENEW_LEASE_FIELD_NUMBER: _builtins.int
+    TRIM_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """Identifies the request within this call. Chosen by the client."""
@@ -1447,6 +1491,8 @@ class WriteRequest(_message.Message):
     def replace_metadata(self) -> Global___ReplaceMetadataRequest: ...
     @_builtins.property
     def renew_lease(self) -> Global___RenewLeaseRequest: ...
+    @_builtins.property
+    def trim(self) -> Global___TrimRequest: ...
     def __init__(
         self,
         *,
@@ -1456,13 +1502,14 @@ class WriteRequest(_message.Message):
         delete: Global___DeleteRequest | None = ...,
         replace_metadata: Global___ReplaceMetadataRequest | None = ...,
         renew_lease: Global___RenewLeaseRequest | None = ...,
+        trim: Global___TrimRequest | None = ...,
         traceparent: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "trim", b"trim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "operation", b"operation", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "traceparent", b"traceparent", "trim", b"trim"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["append", "create", "delete", "replace_metadata", "renew_lease"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["append", "create", "delete", "replace_metadata", "renew_lease", "trim"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -1517,6 +1564,7 @@ class WriteResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     REPLACE_METADATA_FIELD_NUMBER: _builtins.int
     RENEW_LEASE_FIELD_NUMBER: _builtins.int
+    TRIM_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     @_builtins.property
     def append(self) -> Global___AppendResponse: ...
@@ -1530,6 +1578,8 @@ class WriteResponse(_message.Message):
     def replace_metadata(self) -> Global___ReplaceMetadataResponse: ...
     @_builtins.property
     def renew_lease(self) -> Global___RenewLeaseResponse: ...
+    @_builtins.property
+    def trim(self) -> Global___TrimResponse: ...
     def __init__(
         self,
         *,
@@ -1540,12 +1590,13 @@ class WriteResponse(_message.Message):
         error: Global___Error | None = ...,
         replace_metadata: Global___ReplaceMetadataResponse | None = ...,
         renew_lease: Global___RenewLeaseResponse | None = ...,
+        trim: Global___TrimResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "result", b"result"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "result", b"result", "trim", b"trim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "create", b"create", "delete", b"delete", "error", b"error", "renew_lease", b"renew_lease", "replace_metadata", b"replace_metadata", "request_id", b"request_id", "result", b"result", "trim", b"trim"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["append", "create", "delete", "error", "replace_metadata", "renew_lease"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["append", "create", "delete", "error", "replace_metadata", "renew_lease", "trim"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 

@@ -54,6 +54,11 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.FromString,
                 _registered_method=True)
+        self.Trim = channel.unary_unary(
+                '/durable_streams.v1.Streams/Trim',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.TrimRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.TrimResponse.FromString,
+                _registered_method=True)
         self.RenewLease = channel.unary_unary(
                 '/durable_streams.v1.Streams/RenewLease',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.RenewLeaseRequest.SerializeToString,
@@ -127,6 +132,14 @@ class StreamsServicer(object):
 
     def ReplaceMetadata(self, request, context):
         """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Trim(self, request, context):
+        """Discards a stream's data before an offset, even if the stream is closed. Forks keep what they inherit. The request
+        is idempotent, and needs the `delete` scope.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -252,6 +265,11 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.ReplaceMetadata,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.SerializeToString,
+            ),
+            'Trim': grpc.unary_unary_rpc_method_handler(
+                    servicer.Trim,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.TrimRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.TrimResponse.SerializeToString,
             ),
             'RenewLease': grpc.unary_unary_rpc_method_handler(
                     servicer.RenewLease,
@@ -407,6 +425,33 @@ class Streams(object):
             '/durable_streams.v1.Streams/ReplaceMetadata',
             durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.ReplaceMetadataResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Trim(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Streams/Trim',
+            durable__streams__proto_dot_v1_dot_streams__pb2.TrimRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.TrimResponse.FromString,
             options,
             channel_credentials,
             insecure,

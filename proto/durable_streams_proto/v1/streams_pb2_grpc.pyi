@@ -54,6 +54,10 @@ class StreamsStub:
     """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
     ReplaceMetadata: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ReplaceMetadataRequest, _streams_pb2.ReplaceMetadataResponse]
     """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
+    Trim: _grpc.UnaryUnaryMultiCallable[_streams_pb2.TrimRequest, _streams_pb2.TrimResponse]
+    """Discards a stream's data before an offset, even if the stream is closed. Forks keep what they inherit. The request
+    is idempotent, and needs the `delete` scope.
+    """
     RenewLease: _grpc.UnaryUnaryMultiCallable[_streams_pb2.RenewLeaseRequest, _streams_pb2.RenewLeaseResponse]
     """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
     heartbeats with this call rather than on Write, where they can wait for earlier appends.
@@ -126,6 +130,10 @@ class StreamsAsyncStub(StreamsStub):
     """Deletes a stream (PROTOCOL 5.4). Its data is retained for as long as forks need it."""
     ReplaceMetadata: _aio.UnaryUnaryMultiCallable[_streams_pb2.ReplaceMetadataRequest, _streams_pb2.ReplaceMetadataResponse]  # type: ignore[assignment]
     """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
+    Trim: _aio.UnaryUnaryMultiCallable[_streams_pb2.TrimRequest, _streams_pb2.TrimResponse]  # type: ignore[assignment]
+    """Discards a stream's data before an offset, even if the stream is closed. Forks keep what they inherit. The request
+    is idempotent, and needs the `delete` scope.
+    """
     RenewLease: _aio.UnaryUnaryMultiCallable[_streams_pb2.RenewLeaseRequest, _streams_pb2.RenewLeaseResponse]  # type: ignore[assignment]
     """Renews a writer lease, replaces its final message, or acquires a producer lease. The request is idempotent. Send
     heartbeats with this call rather than on Write, where they can wait for earlier appends.
@@ -219,6 +227,16 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_streams_pb2.ReplaceMetadataResponse, _abc.Awaitable[_streams_pb2.ReplaceMetadataResponse]]:
         """Replaces a stream's user metadata, even if the stream is closed. Does not renew its TTL."""
+
+    @_abc_1.abstractmethod
+    def Trim(
+        self,
+        request: _streams_pb2.TrimRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.TrimResponse, _abc.Awaitable[_streams_pb2.TrimResponse]]:
+        """Discards a stream's data before an offset, even if the stream is closed. Forks keep what they inherit. The request
+        is idempotent, and needs the `delete` scope.
+        """
 
     @_abc_1.abstractmethod
     def RenewLease(

@@ -337,6 +337,14 @@ def test_reads_by_count_and_time(run: Run) -> None:
     assert "cannot be combined with --live" in run("read", path, "--limit", "1", "--live")[2]
 
 
+def test_trim_prints_earliest_retained_offset(run: Run) -> None:
+    path = uuid4().hex
+    run("create", path, "--json")
+    first, _ = (run("append", path, message)[1] for message in "12")
+    assert run("trim", path, "--before", first.strip()) == (0, first, "")
+    assert run("read", path)[1] == "2\n"
+
+
 def test_stream_lease_is_created_shown_and_renewed(run: Run) -> None:
     path = uuid4().hex
     assert run("create", path, "--json", "--lease", "1m", "--final-message", "[1]")[0] == 0

@@ -16,6 +16,7 @@ from durable_streams_cluster.streams.commands import (
     Producer,
     RenewLease,
     ReplaceMetadata,
+    Trim,
     WriteCommand,
 )
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, NotFound
@@ -28,6 +29,7 @@ CLOSE = Append("s", None, b"", True, None, None)
 DESTRUCTIVE = {
     "delete": Delete("s"),
     "close": CLOSE,
+    "trim": Trim("s", None, 0),
     "metadata": ReplaceMetadata("s", '{"late":true}'),
     "lease": RenewLease("s", LeaseHolder("p", 0), 1_000),
     "release": Append("s", "text/plain", b"x", False, None, Producer("p", 0, 0), release_lease=True),
@@ -71,6 +73,7 @@ async def test_write_that_a_node_proposes_late_spares_recreated_stream(command: 
     await world.streams.submit(create("s"))
     with patch.object(world.driver.group, "propose", return_value=WriteFuture()) as propose:
         world.streams.submit(command)
+        await settle()
     recreated = await recreate(world)
     assert await world.driver.group.propose(*propose.call_args.args) == NotFound()
     assert await world.streams.head("s") == recreated

@@ -36,6 +36,7 @@ from durable_streams_cluster.streams.commands import (
     RenewLease,
     ReplaceMetadata,
     ResolvedFork,
+    Trim,
     WriteCommand,
 )
 from durable_streams_cluster.streams.offsets import Offset
@@ -211,6 +212,8 @@ INVALID_COMMANDS: list[WriteCommand] = [
     replace(create("t"), lease=LeaseTerms(0)),
     RenewLease("s", quota=AppendQuota(1, None)),
     RenewLease("s", content_type="text/" + "x" * 10 * KIB),
+    Trim("s", 1, 0),
+    Trim("s", None, -1),
     ReplaceMetadata("s", '{"a":\r\n1}'),
 ]
 

@@ -13,7 +13,6 @@ it. The other commands are:
 - ``public URL``: set the public URL.
 - ``limit NAME NUMBER``: replace the node with an empty one that has this limit.
 - ``drain``: drain the application.
-- ``trim PATH POSITION``: trim a stream, as retention does.
 
 Offsets are printed as on the wire. The headers common to all responses are checked but not printed.
 """
@@ -30,7 +29,6 @@ import pytest
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.features.state.wiring import http_routes
 from durable_streams_cluster.http_api.app import HttpApp
-from durable_streams_cluster.streams.commands import Trim
 from tests.support import asgi
 from tests.support.datadriven import Command, run_script, scripts
 from tests.support.event_loops import VirtualTimeLoop
@@ -130,12 +128,6 @@ class ScriptRunner:
         self._limits = replace(self._limits, **{command.word(): int(command.word())})
         self._world = await self._start_node()
         return ""
-
-    async def do_trim(self, command: Command) -> str:
-        path = command.word()
-        ref = self._world.driver.replica.store.committed.find(path)
-        outcome = await self._world.driver.group.propose(Trim(path, ref.id, int(command.word())), 1)
-        return type(outcome).__name__
 
     async def do_drain(self, _: Command) -> str:
         self._world.app.drain()

@@ -29,6 +29,7 @@ from durable_streams_cluster.grpc_api import control_admin
 from durable_streams_cluster.routing.client_link import ClientLink
 from durable_streams_cluster.routing.messages import ANY_SHARD, Call, Head, encode
 from durable_streams_cluster.server.node import open_node
+from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest
 from durable_streams_proto.v1.streams_pb2 import TopologyRequest
@@ -186,6 +187,7 @@ HTTP: Mapping[str, Row] = {
     "stream.read long-poll": Row(http(f"GET {STREAM}?offset=-1&live=long-poll"), "read", [LIVE_READS]),
     "stream.read sse": Row(http(f"GET {STREAM}?offset=-1&live=sse"), "read", [LIVE_READS]),
     "stream.head": Row(http(f"HEAD {STREAM}"), "read"),
+    "stream.trim": Row(lambda t: t.http(f"PATCH {STREAM}", {"stream-trim-before": str(START)}), "delete"),
     "stream.replace_metadata": Row(
         lambda t: t.http(f"PATCH {STREAM}", METADATA_HEADER), "append", [BYTE_RATE, BYTE_QUOTA]
     ),
@@ -324,6 +326,8 @@ RPCS: Mapping[str, Row] = {
     "Streams.Write replace_metadata": Row(
         write("replace_metadata", metadata_fields), "append", [BYTE_RATE, BYTE_QUOTA]
     ),
+    "Streams.Write trim": Row(write("trim", lambda t: {"path": t.stream, "offset": str(START)}), "delete"),
+    "Streams.Trim": Row(lambda t: t.rpc("Streams.Trim", path=t.stream, offset=str(START)), "delete"),
     "Streams.ReplaceMetadata": Row(
         lambda t: t.rpc("Streams.ReplaceMetadata", **metadata_fields(t)), "append", [BYTE_RATE, BYTE_QUOTA]
     ),

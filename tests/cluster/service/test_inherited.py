@@ -34,7 +34,7 @@ from durable_streams_cluster.streams import read, retention, seek
 from durable_streams_cluster.streams.commands import Append, Compact, CompactedRecord, Delete, Fork, Trim
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound
+from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, Trimmed
 from tests.support.asgi import Exchange, parse
 from tests.support.records import end_positions
 from tests.support.sharded import Deployment, ShardNode, running_shards
@@ -124,7 +124,15 @@ class History:
             self.paths.append(name)
 
     async def trim(self, path: str, page: Page) -> None:
-        await self.trim_before(path, self.rng.choice(end_positions(page)[:3] or [0]))
+        """Trim as a client does, at an append boundary or at any position."""
+        meta = lookup(self.deployment, path)[1]
+        offset = meta.offset_at(self.rng.choice([*end_positions(page)[:3], self.rng.randint(0, meta.tail)]))
+        try:
+            outcome = await self.streams(path).submit(Trim(path, None, offset.position, offset.generation))
+        except BadRequest as error:
+            self.transcript.append(error.rule.partition(";")[0])
+        else:
+            assert outcome == Trimmed(meta.offset_at(max(meta.head, offset.position)))
 
     async def retain(self, path: str, _page: Page) -> None:
         """Trim as the retention manager does for a size limit."""

@@ -6,16 +6,17 @@ from dataclasses import replace
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, StreamInfo
+from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.service import scan
 from durable_streams_cluster.service.retention import RetentionManager
 from durable_streams_cluster.storage.kv import ColumnFamily
-from durable_streams_cluster.streams.commands import Delete, Fork
+from durable_streams_cluster.streams.commands import Compact, CompactedRecord, Delete, Fork, Trim
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.offsets import START
-from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, StreamFull
+from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, StreamFull, Trimmed
 from tests.support.virtual_time_node import (
     StallingKv,
     World,
@@ -308,3 +309,16 @@ async def test_list_continues_past_many_expired_streams() -> None:
     assert [info.path for info in (await world.streams.list_streams("s/", "", 10)).streams] == [
         f"s/{number:04d}" for number in range(330, 340)
     ]
+
+
+async def test_client_cannot_trim_compacted_state() -> None:
+    world = await start_node(prefixes="state/ compact-state=1MiB")
+    for command in (create("s"), append("s", b"ab"), append("s", b"cd"), append("s", b"ef"), create("state/s")):
+        await world.streams.submit(command)
+    await world.driver.group.propose(Compact("s", 1, 0, (CompactedRecord(4, b"cd"),), 4), 0)
+    with pytest.raises(BadRequest, match="compact-state policy"):
+        await world.streams.submit(Trim("state/s", None, 0))
+    with pytest.raises(BadRequest, match="inside compacted data"):
+        await world.streams.submit(Trim("s", None, 2, generation=1))
+    assert isinstance(await world.streams.submit(Trim("s", None, 4, generation=1)), Trimmed)
+    assert count_records(world) == 1

@@ -19,7 +19,7 @@ from durable_streams_cluster.streams.outcomes import (
     NotFound,
     SoftDeleted,
     StreamClosed,
-    Updated,
+    Trimmed,
 )
 from durable_streams_cluster.streams.read import OffsetStatus
 from tests.cluster.streams.harness import Machine
@@ -188,9 +188,9 @@ class StreamsMachine(RuleBasedStateMachine):
         position = sorted(existing.offsets)[pick % len(existing.offsets)] + off
         ref, _ = self.machine.lookup(path)
         outcome = self.machine.apply(c.Trim(path, ref.id, position))
-        assert outcome == (NotFound() if existing.deleted else Updated())
         if not existing.deleted and (position in existing.offsets or position < existing.compacted_upto):
             existing.head = max(existing.head, position)
+        assert outcome == (SoftDeleted() if existing.deleted else Trimmed(self.machine.lookup(path)[1].head_offset))
 
     @rule(path=PATHS, pick=PICK, keeps=st.lists(st.integers(0, 5), min_size=1, max_size=4), moves=st.booleans())
     def compact(self, path: str, pick: int, keeps: list[int], moves: bool) -> None:

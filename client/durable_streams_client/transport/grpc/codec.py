@@ -19,13 +19,14 @@ _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed",
 WriteOutcome = types.AppendResult | types.CreateResult | bool | int | str | DurableStreamError
 """The outcome of a write.
 
-A delete reports whether the data is retained for forks, a lease renewal the duration in milliseconds, and a metadata
-replacement the new version.
+A delete reports whether the data is retained for forks, a lease renewal the duration in milliseconds, a metadata
+replacement the new version, and a trim the earliest retained offset.
 """
 WriteRequest = (
     types.AppendRequest
     | types.CreateRequest
     | types.DeleteRequest
+    | types.TrimRequest
     | types.ReplaceMetadataRequest
     | types.RenewLeaseRequest
 )
@@ -97,6 +98,8 @@ def encode_write(request_id: int, request: WriteRequest, traceparent: str = "") 
         )
     elif isinstance(request, types.RenewLeaseRequest):
         message.renew_lease.CopyFrom(encode_renew_lease(request))
+    elif isinstance(request, types.TrimRequest):
+        message.trim.CopyFrom(pb.TrimRequest(path=request.path, offset=request.offset))
     else:
         message.delete.path = request.path
     return message
@@ -118,6 +121,8 @@ def decode_write(response: pb.WriteResponse) -> WriteOutcome:
             return decode_create(response.create)
         case "delete":
             return response.delete.soft
+        case "trim":
+            return response.trim.first_offset
         case "replace_metadata":
             return response.replace_metadata.metadata_version
         case "renew_lease":

@@ -43,6 +43,7 @@ from durable_streams_client.types import (
     ReplaceMetadataRequest,
     StreamDeleted,
     Token,
+    TrimRequest,
 )
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
@@ -139,6 +140,10 @@ class GrpcTransport:
     def delete(self, path: str, timeout_s: float) -> "asyncio.Future[bool]":
         """Queue a delete on the ``Write`` RPC, in order with the stream's other writes."""
         return self._writers.writer_for(path).send(DeleteRequest(path), timeout_s)
+
+    def trim(self, request: TrimRequest, timeout_s: float) -> "asyncio.Future[Offset]":
+        """Queue a trim on the ``Write`` RPC, in order with the stream's other writes."""
+        return self._writers.writer_for(request.path).send(request, timeout_s)
 
     def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> "asyncio.Future[str]":
         """Queue a metadata replacement on the ``Write`` RPC, in order with the stream's other writes."""

@@ -172,6 +172,11 @@ def replace_metadata_headers(request: types.ReplaceMetadataRequest) -> Headers:
     return headers
 
 
+def trim_headers(request: types.TrimRequest) -> Headers:
+    """Return the headers of a trim."""
+    return [_encode_header("stream-trim-before", request.offset)]
+
+
 def renew_lease_headers(request: types.RenewLeaseRequest) -> Headers:
     """Return the headers of a lease renewal, whose body is the final message."""
     if request.duration_ms is None:

@@ -40,6 +40,7 @@ from durable_streams_client.types import (
     RenewLeaseRequest,
     ReplaceMetadataRequest,
     Token,
+    TrimRequest,
 )
 
 CONNECT_TIMEOUT_S = 5.0
@@ -202,6 +203,11 @@ class HttpTransport:
         """Send a DELETE. Always return False, because HTTP does not report whether data is retained for forks."""
         await self._request("DELETE", path, loop_time() + timeout_s)
         return False
+
+    async def trim(self, request: TrimRequest, timeout_s: float) -> Offset:
+        """Send a PATCH with ``Stream-Trim-Before``."""
+        response = await self._request("PATCH", request.path, loop_time() + timeout_s, codec.trim_headers(request))
+        return response.require_header("stream-first-offset")
 
     async def replace_metadata(self, request: ReplaceMetadataRequest, timeout_s: float) -> str:
         """Send a PATCH."""

@@ -342,15 +342,17 @@ _HEAD = Operation(
 _UPDATE = Operation(
     name="updateStream",
     request="PATCH /v1/stream/{path}",
-    routes=["stream.replace_metadata", "stream.renew_lease"],
-    summary="Replace the user metadata, or renew a writer lease",
-    description="Send either `Stream-Metadata` or `Stream-Lease`. With `Stream-Lease`, a body of up to "
+    routes=["stream.replace_metadata", "stream.renew_lease", "stream.trim"],
+    summary="Replace the user metadata, renew a writer lease, or trim the stream",
+    description="Send one of `Stream-Metadata`, `Stream-Lease` and `Stream-Trim-Before`. "
+    "With `Stream-Lease`, a body of up to "
     f"{MAX_FINAL_MESSAGE_BYTES:,} bytes in the stream's content type replaces the lease's final message.",
-    scopes="`append`",
+    scopes="`append`, or `delete` for a trim",
     parameters=[
         _PATH,
         Header("Stream-Metadata", f"The new metadata: {_METADATA_RULE}", {**STRING, "examples": ["{}"]}),
         Header("If-Match", "Replace the metadata only if this is the current `Stream-Metadata-Version`."),
+        Header("Stream-Trim-Before", "Discard the data before this offset.", OFFSET),
         Header("Stream-Lease", "Acquire a producer lease, or renew a lease.", one_of("acquire", "renew")),
         Header("Producer-Id", "The holder of a producer lease. Omit it for the stream lease.", _NOT_EMPTY),
         Header("Producer-Epoch", "The holder's epoch.", COUNTER),
@@ -359,7 +361,7 @@ _UPDATE = Operation(
         BODY_CODING,
     ],
     body=_BODY,
-    responses={204: Success("The metadata was replaced, or the lease is held.", [_METADATA_VERSION, _LEASE_DURATION])},
+    responses={204: Success("The stream was updated.", [_METADATA_VERSION, _LEASE_DURATION, FIRST_OFFSET])},
     errors=[
         *LOOKUP_ERRORS,
         *BODY_ERRORS,
