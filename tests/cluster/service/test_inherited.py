@@ -36,6 +36,7 @@ from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMet
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, Trimmed
 from tests.support.asgi import Exchange, parse
+from tests.support.packing import pack
 from tests.support.records import end_positions
 from tests.support.sharded import Deployment, ShardNode, running_shards
 from tests.support.virtual_time_node import CONFIG, append, create, settle, simulate
@@ -216,6 +217,30 @@ def test_sharded_forks_read_like_forks_on_one_shard(steps: list[str], seed: int,
         patch.setattr(segment_server, "SLICE_RECORDS", 2)
         patch.setattr(local, "FIRST_SLICE_RECORDS", 2)
         assert simulate(lambda: run(SHARDS)) == simulate(lambda: run(1))
+
+
+class PackedHistory(History):
+    """A history in which a stream is packed after some of its appends, and before it is forked."""
+
+    async def append(self, path: str, page: Page) -> None:
+        await super().append(path, page)
+        if len(page.bodies) % 2:
+            await pack(node_of(self.deployment, path).group, path)
+
+    async def fork(self, path: str, page: Page) -> None:
+        await pack(node_of(self.deployment, path).group, path)
+        await super().fork(path, page)
+
+
+@pytest.mark.slow
+@settings(max_examples=5)
+@given(st.lists(st.sampled_from(STEPS), min_size=6, max_size=16), st.integers(0, 2**32), st.booleans())
+def test_packed_sharded_forks_read_like_unpacked_ones(steps: list[str], seed: int, is_json: bool) -> None:
+    async def run(history: type[History]) -> list[object]:
+        async with running_shards(SHARDS, background=False) as deployment:
+            return await history(deployment, seed, JSON if is_json else "text/plain").run(steps)
+
+    assert simulate(lambda: run(PackedHistory)) == simulate(lambda: run(History))
 
 
 async def build_chain(deployment: Deployment, *parts: tuple[int, list[bytes]]) -> list[str]:

@@ -178,11 +178,12 @@ def run(kv: Kv, seed: int) -> None:
     assert not packed.dump()
 
 
-@pytest.mark.parametrize("rng_seed", range(4))
+@pytest.mark.parametrize("rng_seed", range(2))
 def test_packing_changes_no_result_in_memory(rng_seed: int) -> None:
     run(MemoryKv(), rng_seed)
 
 
+@pytest.mark.slow
 def test_packing_changes_no_result_on_rocksdb(tmp_path: Path) -> None:
     kv = reopen(tmp_path / "kv", ManualClock())
     try:

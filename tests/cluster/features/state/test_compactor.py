@@ -30,6 +30,7 @@ from durable_streams_cluster.streams.compaction import TOMBSTONE_RETENTION_MS
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
+from tests.support.packing import pack
 from tests.support.virtual_time_node import SimulatedClock, StallingKv, World, append, content, create
 
 pytestmark = pytest.mark.loop("virtual")
@@ -106,8 +107,8 @@ async def read(world: StateWorld, at: Offset | OffsetSentinel = OffsetSentinel.S
 
 
 def count_records(world: StateWorld) -> int:
-    """Return the number of records in the store."""
-    return sum(key[19:20] == b"R" for key, _ in world.kv.scan(ColumnFamily.DATA, b"S", b"T"))
+    """Return the number of records and blocks in the store."""
+    return sum(key[19:20] in (b"R", b"X") for key, _ in world.kv.scan(ColumnFamily.DATA, b"S", b"T"))
 
 
 async def fill(world: StateWorld, count: int = 200) -> list[Offset]:
@@ -115,10 +116,13 @@ async def fill(world: StateWorld, count: int = 200) -> list[Offset]:
     return [await write(world, build_change("upsert", "t", str(n % 5), {"n": n, "x": "x" * 50})) for n in range(count)]
 
 
-async def test_drops_superseded_events_and_keeps_offsets_valid() -> None:
+@pytest.mark.parametrize("is_packed", [False, True])
+async def test_drops_superseded_events_and_keeps_offsets_valid(is_packed: bool) -> None:
     async with running_compactor() as world:
         offsets = await fill(world)
         expected, before = await read(world)
+        if is_packed:
+            await pack(world.driver.group, PATH)
         meta = await compact(world)
         assert meta.compacted_prefix is not None
         assert meta.compacted_prefix.upto == offsets[-2].position, "the last append is never compacted"
