@@ -88,6 +88,7 @@ nav:
       - guides/compression.md
       - guides/reading.md
       - guides/retention.md
+      - guides/prefixes.md
       - guides/subscriptions.md
       - guides/state.md
       - guides/postgres.md

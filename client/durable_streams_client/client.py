@@ -1,7 +1,8 @@
 """The asyncio client, which owns the connections to a cluster and creates handles."""
 
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Self
 
@@ -15,7 +16,17 @@ from durable_streams_client.transport.base import DEFAULT_TARGET, Transport
 from durable_streams_client.transport.http.codec import RequestHeaders
 from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
-from durable_streams_client.types import NOW, START, AsgiApp, ListedStream, Offset, PrefixEvent, SubscriptionInfo, Token
+from durable_streams_client.types import (
+    NOW,
+    START,
+    AsgiApp,
+    ListedStream,
+    Offset,
+    PrefixEvent,
+    PrefixUsage,
+    SubscriptionInfo,
+    Token,
+)
 
 LIST_PAGE_SIZE = 1000
 
@@ -172,6 +183,73 @@ class Client:
                 return
             after = page.next
 
+    async def measure_prefix(
+        self, prefix: str = "", *, on_progress: Callable[[int], None] | None = None, timeout_s: float | None = None
+    ) -> PrefixUsage:
+        """Count the streams and bytes under a prefix. This is the dry run of ``delete_prefix``.
+
+        The call needs the ``list`` scope for the prefix, and sends one request for each 1,000 streams.
+
+        Args:
+            prefix: A path followed by ``/``, or an empty string for all streams.
+            on_progress: Called after each page with the number of streams so far.
+            timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The totals, and their breakdown by the next path segment.
+
+        Raises:
+            UnavailableError: A shard was unreachable or had no leader until the timeout expired.
+        """
+        return await self._scan_prefix(prefix, on_progress, timeout_s, delete=False)
+
+    async def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        all_streams: bool = False,
+        on_progress: Callable[[int], None] | None = None,
+        timeout_s: float | None = None,
+    ) -> PrefixUsage:
+        """Delete all streams under a prefix. The call needs the ``list`` and ``delete`` scopes for the whole prefix.
+
+        When it returns, every stream that existed before the call is deleted. A stream that is created during the call
+        may remain. After any error, some streams may be deleted; repeat the call to delete the rest.
+
+        Args:
+            prefix: A path followed by ``/``. ``tenants/NAME/`` includes the tenant's Yjs documents. If there are any,
+                the call also needs both scopes for ``yjs/tenants/NAME/``.
+            all_streams: Confirms that the prefix is empty, which deletes every stream.
+            on_progress: Called after each page with the number of streams so far.
+            timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The totals of the deleted streams.
+
+        Raises:
+            ValueError: The prefix is empty without ``all_streams``, or both are given.
+            UnavailableError: A shard was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: A request failed while it was deleting streams.
+        """
+        if all_streams == bool(prefix):
+            raise ValueError("pass either a non-empty prefix, or an empty one and all_streams=True")
+        return await self._scan_prefix(prefix, on_progress, timeout_s, delete=True)
+
+    async def _scan_prefix(
+        self, prefix: str, on_progress: Callable[[int], None] | None, timeout_s: float | None, *, delete: bool
+    ) -> PrefixUsage:
+        groups: dict[str, PrefixUsage] = {}
+        total, after, timeout_s = PrefixUsage(prefix, 0, 0, 0), "", self.session.timeout(timeout_s)
+        while True:
+            page, after = await self.session.transport.scan_prefix(prefix, after, timeout_s, delete=delete)
+            for group in page:
+                total = _add_usage(total, group)
+                groups[group.prefix] = _add_usage(groups[group.prefix], group) if group.prefix in groups else group
+            if on_progress is not None:
+                on_progress(total.streams)
+            if not after:
+                return replace(total, groups=tuple(groups[name] for name in sorted(groups)))
+
     async def follow_prefix(self, prefix: str, offset: Offset = START) -> AsyncGenerator[PrefixEvent, None]:
         """Follow every stream under a prefix, including those that are created later.
 
@@ -228,6 +306,11 @@ class Client:
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
+
+
+def _add_usage(total: PrefixUsage, part: PrefixUsage) -> PrefixUsage:
+    forked_streams = total.forked_streams + part.forked_streams
+    return PrefixUsage(total.prefix, total.streams + part.streams, total.size_bytes + part.size_bytes, forked_streams)
 
 
 def _create_transport(

@@ -16,7 +16,7 @@ This module follows the asyncio API, but ``aclose`` is named ``close``, and it h
 Each client runs an event loop in a background thread, and several threads may share a client.
 """
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import datetime
 from types import TracebackType
@@ -44,6 +44,7 @@ from durable_streams_client.types import (
     Page,
     PendingStream,
     PrefixEvent,
+    PrefixUsage,
     SubscriptionInfo,
     Token,
     WriterLease,
@@ -177,6 +178,58 @@ class Client(_blocking.Client):
             ValueError: ``forks_of`` is empty.
         """
         yield from self.loop.iterate(self.inner.list(prefix, after=after, forks_of=forks_of, timeout_s=timeout_s))
+
+    def measure_prefix(
+        self, prefix: str = "", *, on_progress: Callable[[int], None] | None = None, timeout_s: float | None = None
+    ) -> PrefixUsage:
+        """Count the streams and bytes under a prefix. This is the dry run of ``delete_prefix``.
+
+        The call needs the ``list`` scope for the prefix, and sends one request for each 1,000 streams.
+
+        Args:
+            prefix: A path followed by ``/``, or an empty string for all streams.
+            on_progress: Called after each page with the number of streams so far.
+            timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The totals, and their breakdown by the next path segment.
+
+        Raises:
+            UnavailableError: A shard was unreachable or had no leader until the timeout expired.
+        """
+        return self.loop.run(self.inner.measure_prefix(prefix, on_progress=on_progress, timeout_s=timeout_s))
+
+    def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        all_streams: bool = False,
+        on_progress: Callable[[int], None] | None = None,
+        timeout_s: float | None = None,
+    ) -> PrefixUsage:
+        """Delete all streams under a prefix. The call needs the ``list`` and ``delete`` scopes for the whole prefix.
+
+        When it returns, every stream that existed before the call is deleted. A stream that is created during the call
+        may remain. After any error, some streams may be deleted; repeat the call to delete the rest.
+
+        Args:
+            prefix: A path followed by ``/``. ``tenants/NAME/`` includes the tenant's Yjs documents. If there are any,
+                the call also needs both scopes for ``yjs/tenants/NAME/``.
+            all_streams: Confirms that the prefix is empty, which deletes every stream.
+            on_progress: Called after each page with the number of streams so far.
+            timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The totals of the deleted streams.
+
+        Raises:
+            ValueError: The prefix is empty without ``all_streams``, or both are given.
+            UnavailableError: A shard was unreachable or had no leader until the timeout expired.
+            OutcomeUnknownError: A request failed while it was deleting streams.
+        """
+        return self.loop.run(
+            self.inner.delete_prefix(prefix, all_streams=all_streams, on_progress=on_progress, timeout_s=timeout_s)
+        )
 
     def follow_prefix(self, prefix: str, offset: Offset = START) -> Generator[PrefixEvent, None]:
         """Follow every stream under a prefix, including those that are created later.

@@ -165,6 +165,27 @@ class Listing:
 
 
 @dataclass(frozen=True, slots=True)
+class PrefixUsage:
+    """The totals of the streams that were measured or deleted under a prefix."""
+
+    prefix: str
+    """The common prefix of the streams."""
+    streams: int
+    """The number of streams."""
+    size_bytes: int
+    """The size of their retained data, including what forks inherit."""
+    forked_streams: int
+    """The number of streams that have forks. After a deletion, a fork outside the prefix keeps what it inherits."""
+    groups: tuple["PrefixUsage", ...] = ()
+    """The totals by next path segment, in path order. The streams directly under ``prefix`` form a group with that
+    prefix. The prefixes of Yjs documents start with ``yjs/``."""
+
+
+PrefixPage = tuple[list[PrefixUsage], str]
+"""The groups of one page, and the cursor of the next page, which is empty after the last one."""
+
+
+@dataclass(frozen=True, slots=True)
 class Page:
     """A sequence of complete, consecutive appends."""
 

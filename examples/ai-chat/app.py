@@ -4,8 +4,9 @@ import asyncio
 import hashlib
 import os
 import secrets
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -20,30 +21,31 @@ PASSWORDS = {"alice": "wonderland", "bob": "builder"}  # Replace these with your
 MODEL = os.environ.get("OPENAI_MODEL", "gpt-5-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
-LOGIN_TTL_S = 24 * 3600
-AGENT_COUNT = 4
+SCOPES = ["all:tenants/", "all:logins/", "all:deleted/", "all:wakes/", "revoke"]
 WAKE_STREAM = "wakes/agents"
 
 client = Client(
     os.environ["DURABLE_STREAMS_TARGET"],
-    token=lambda: tokens.mint(
-        SIGNING_KEY, allow=["all:tenants/", "all:logins/", "all:wakes/", "revoke"], subject="app"
-    ),
+    token=lambda: tokens.mint(SIGNING_KEY, allow=SCOPES, subject="app"),
     tls=Tls(os.environ["DURABLE_STREAMS_CA"]) if "DURABLE_STREAMS_CA" in os.environ else None,
 )
 chats = UIMessageStreams(client, drain_timeout_s=2)
 model = AsyncOpenAI()
 
 
-def generate(messages: list[dict[str, Any]]) -> AsyncIterable[Any]:
-    prompt = chat_completions_prompt(messages)
-    return ui_message_chunks(model.chat.completions.create(model=MODEL, messages=prompt, stream=True))
+async def generate(user: str, messages: list[dict[str, Any]]) -> AsyncIterator[Any]:
+    if (await client.measure_prefix(f"deleted/{user}/")).streams:
+        await delete_account(user)  # A request or a task was in flight during the deletion, and has stored a new chat.
+        return
+    call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(messages), stream=True)
+    async for chunk in ui_message_chunks(call):
+        yield chunk
 
 
 async def run_task(work: WorkItem) -> None:
     """Answer a queued task in a chat of its own. After a failure or a crash, the subscription delivers it again."""
-    for task in work.json():
-        await chats.send(task["id"], task["text"], generate, tenant=task["user"], message_id=task["id"])
+    for task_id, user, text in work.json():
+        await chats.send(task_id, text, partial(generate, user), tenant=user, message_id=task_id)
 
 
 async def run_agent() -> None:
@@ -55,9 +57,8 @@ async def run_agent() -> None:
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with client, chats, asyncio.TaskGroup() as group:
         for user in PASSWORDS:  # With a subscription for each user, a slow task occupies only one agent.
-            subscription = client.subscription(f"tasks-{user}")
-            await subscription.create(f"{tenant_prefix(user)}tasks", wake_stream=WAKE_STREAM, lease_s=5)
-        agents = [group.create_task(run_agent()) for _ in range(AGENT_COUNT)]
+            await client.subscription(user).create(f"{tenant_prefix(user)}tasks", wake_stream=WAKE_STREAM, lease_s=5)
+        agents = [group.create_task(run_agent()) for _ in range(4)]
         yield
         for agent in agents:
             agent.cancel()
@@ -65,7 +66,8 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 
 def login_stream(session: Annotated[str, Cookie()] = "") -> Stream:
     """Return the stream that exists while a session is valid. Its path does not reveal the cookie."""
-    return client.stream(f"logins/{hashlib.sha256(session.encode()).hexdigest()}")
+    user = session.partition(":")[0] or "anonymous"
+    return client.stream(f"logins/{tenant_prefix(user)}{hashlib.sha256(session.encode()).hexdigest()}")
 
 
 async def authenticate(login: Annotated[Stream, Depends(login_stream)]) -> str:
@@ -84,8 +86,9 @@ app = FastAPI(lifespan=lifespan)
 async def log_in(user: Field, password: Field, response: Response) -> None:
     if user not in PASSWORDS or not secrets.compare_digest(password.encode(), PASSWORDS[user].encode()):
         raise HTTPException(403, "The user name or the password is wrong.")
-    session = secrets.token_urlsafe()
-    await login_stream(session).create(metadata={"user": user}, ttl_s=LOGIN_TTL_S)
+    session = f"{user}:{secrets.token_urlsafe()}"
+    await login_stream(session).create(metadata={"user": user}, ttl_s=24 * 3600)
+    await client.delete_prefix(f"deleted/{user}/")  # There is no sign-up, so a login opens a new, empty account.
     response.set_cookie("session", session, httponly=True, samesite="strict")
 
 
@@ -93,6 +96,14 @@ async def log_in(user: Field, password: Field, response: Response) -> None:
 async def log_out(user: User, login: Annotated[Stream, Depends(login_stream)]) -> None:
     await login.delete()  # This comes first, so that no page can replace its revoked token.
     await client.revoke_tokens(f"user:{user}")
+
+
+@app.post("/api/delete-account")
+async def delete_account(user: User) -> None:
+    await client.stream(f"deleted/{user}/marker").create(ttl_s=24 * 3600)  # This comes first; see generate().
+    await client.delete_prefix(f"logins/{tenant_prefix(user)}")
+    await client.revoke_tokens(f"user:{user}")
+    await client.delete_prefix(tenant_prefix(user))  # This also ends the user's tasks and responses in flight.
 
 
 @app.get("/api/session")
@@ -111,7 +122,7 @@ async def list_chats(user: User) -> list[Any]:
 
 @app.post("/api/chat")
 async def send(body: dict[str, Any], user: User) -> Response:
-    return await chats.send_response(body.get("id", ""), body, generate, tenant=user)
+    return await chats.send_response(body.get("id", ""), body, partial(generate, user), tenant=user)
 
 
 @app.get("/api/chat/{chat_id}")
@@ -133,7 +144,7 @@ async def stop(chat_id: str, response_id: str, user: User) -> Response:
 async def queue_task(text: Field, user: User) -> None:
     tasks = client.stream(f"{tenant_prefix(user)}tasks", content_type="application/json")
     await tasks.create()
-    await tasks.append({"id": f"task-{secrets.token_hex(8)}", "user": user, "text": text})
+    await tasks.append([f"task-{secrets.token_hex(8)}", user, text])
 
 
 app.mount("/", StaticFiles(directory=Path(__file__).parent / "built", html=True))

@@ -16,6 +16,7 @@ from urllib.parse import quote
 import httpx
 import pytest
 
+from durable_streams_client import Client, tokens
 from tests.e2e import examples
 from tests.e2e.devtools import TIMEOUT_S, Browser, Tab, running_browser
 from tests.support import npm
@@ -258,6 +259,49 @@ async def test_logout_ends_session_tokens_and_live_reads(example: Example, tmp_p
         await expect(second, ERRORS, ["The user name or the password is wrong."])
         await log_in(first, "alice")
         await expect_growth(first, RUN_LENGTH)
+
+
+async def test_account_deletion_ends_everything(example: Example, example_dir: Path, tmp_path: Path) -> None:
+    (auth_file,) = example_dir.parent.glob("*/data/examples-auth.toml")
+    token = tokens.mint(tokens.signing_key(auth_file), allow=["all:*"])
+    async with (
+        logged_in(example.url, "alice", tmp_path) as (_, alice),
+        logged_in(example.url, "bob", tmp_path) as (_, bob),
+        httpx.AsyncClient(base_url=example.url, timeout=TIMEOUT_S) as phone,
+        Client((await fetch_json(alice, "/api/session"))["url"], token=token) as operator,
+    ):
+        await phone.post("/api/login", json={"user": "alice", "password": PASSWORDS["alice"]})
+        for _ in range(2):  # One task runs, and one is queued.
+            assert (await phone.post("/api/tasks", json={"text": LONG_QUESTION})).status_code == 200
+        await send_message(bob, LONG_QUESTION)
+        url = await get_read_url(alice)
+        message = {"id": "1", "role": "user", "parts": [{"type": "text", "text": LONG_QUESTION}]}
+        async with phone.stream("POST", "/api/chat", json={"id": "phone", "messages": [message]}) as answer:
+            await expect(alice, RUN_STATUSES, ["running", "running"])
+            await save_screenshot(alice, "account")
+            await alice.evaluate("window.confirm = () => true")
+            await click(alice, ".delete-account")
+            await asyncio.wait_for(answer.aread(), TIMEOUT_S)
+        await alice.wait_until(SHOWS_LOGIN)
+        assert (await operator.measure_prefix("tenants/alice/")).streams == 0
+        assert (await phone.get("/api/session")).status_code == 401
+        await asyncio.to_thread(wait_until, lambda: httpx.head(url).status_code == 401, "the token was not revoked")
+
+        # A request that was authenticated before the deletion stores its task afterwards.
+        tasks = operator.stream("tenants/alice/tasks", content_type="application/json")
+        await tasks.create()
+        await tasks.append(["late", "alice", LONG_QUESTION])
+        async with asyncio.timeout(TIMEOUT_S):
+            while (await operator.measure_prefix("tenants/alice/")).streams:
+                await expect_growth(bob, ANSWER_LENGTH)
+
+        # A user's tasks run in order, so this one finishes only if the old ones have ended.
+        await log_in(alice, "alice")
+        await submit(alice, ".agent form", text=QUESTION)
+        await expect(alice, f"[{TITLES}, {RUN_STATUSES}]", [[QUESTION], ["finished"]])
+        assert (await operator.measure_prefix("tenants/alice/")).streams == 3  # The queue, the chat and its response.
+        assert (await phone.get("/api/session")).status_code == 401
+        await expect_growth(bob, ANSWER_LENGTH)
 
 
 async def test_user_cannot_read_stop_or_change_chat_of_other_user(example: Example, tmp_path: Path) -> None:

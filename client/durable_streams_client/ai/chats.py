@@ -175,9 +175,7 @@ class ChatBackend(ResponseWriter, ABC):
         # The chat's own stream goes first, so that a concurrent request cannot add a response after the listing.
         with contextlib.suppress(StreamNotFoundError):
             await self._client.stream(path).delete()
-        async for listed in self._client.list(f"{path}/-/"):
-            with contextlib.suppress(StreamNotFoundError):
-                await self._client.stream(listed.path).delete()
+        await self._client.delete_prefix(f"{path}/-/")
         return Response(None, 204, NO_STORE)
 
     async def list_chats(self, *, tenant: str) -> list[ChatSummary]:

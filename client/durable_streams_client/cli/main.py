@@ -6,7 +6,16 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib.metadata import entry_points, version
 
-from durable_streams_client.cli import bench, completion, import_export, postgres, streams, subscriptions, token
+from durable_streams_client.cli import (
+    bench,
+    completion,
+    import_export,
+    postgres,
+    prefixes,
+    streams,
+    subscriptions,
+    token,
+)
 from durable_streams_client.cli.common import EXIT_OK, EXIT_USAGE
 from durable_streams_client.cli.parser import CommandParser
 
@@ -69,7 +78,7 @@ def build_parser() -> CommandParser:
         epilog=_EPILOG,
     )
     root.add_argument("-V", "--version", action="version", version=f"%(prog)s {version('durable-streams-cluster')}")
-    for module in (streams, import_export, bench, subscriptions, postgres, token, completion):
+    for module in (streams, prefixes, import_export, bench, subscriptions, postgres, token, completion):
         module.register(root)
     root.add_command("admin", "inspect a deployment, change its members, back it up", _configure_admin)
     for entry_point in entry_points(group=ENTRY_POINT_GROUP):

@@ -16,6 +16,7 @@ from durable_streams_client.types import (
     Offset,
     Page,
     PrefixEvent,
+    PrefixPage,
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
@@ -132,6 +133,10 @@ class Transport(Protocol):
 
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         """Return a stream's metadata."""
+        ...
+
+    async def scan_prefix(self, prefix: str, after: str, timeout_s: float, *, delete: bool) -> PrefixPage:
+        """Measure or delete one page of the streams under a prefix. The caller has confirmed an empty prefix."""
         ...
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:

@@ -102,7 +102,7 @@ class Principal:
             Unauthenticated: The principal lacks the scope and is anonymous.
         """
         if not self.scopes.allows(operation, path):
-            self._deny(f"{operation}:{encode_path(path)}")
+            self._deny(f"{operation}:{encode_path(path) or WILDCARD}")
 
     def check_list(self, prefix: str) -> None:
         """Authorize listing the streams whose paths start with ``prefix``. Raises like ``check``."""

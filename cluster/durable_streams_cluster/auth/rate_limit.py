@@ -67,6 +67,10 @@ class RateLimiter:
         request_bucket.consume(requests)
         self._bytes.consume(append_bytes)
 
+    def add_request_debt(self, requests: int) -> None:
+        """Charge the additional cost of an admitted request. Only later requests can be rejected because of it."""
+        self._requests.consume(requests)
+
     def check_append_bytes(self, now_ms: int) -> None:
         """Raise Overloaded if appended bytes would be rejected now, so that the caller need not receive them."""
         self._bytes.check(now_ms)

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Protocol, TypeVar, cast
 
+from msgspec.structs import asdict
+
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import (
@@ -37,6 +39,7 @@ from durable_streams_cluster.routing.calls import NoStreams
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.routing.router import Router
+from durable_streams_cluster.service import prefixes
 from durable_streams_cluster.streams.commands import Append, Create, Fork, WriteCommand
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -182,6 +185,10 @@ class StreamsHandlers:
         if type(request) is pb.CreateRequest and (fork := codec.decode_fork(request, self._limits)) is not None:
             principal.check("read", fork.source)
 
+    def authorize_prefix(self, request: prefixes.PrefixRequest, principal: Principal) -> None:
+        """Validate a request for a prefix, and check the principal's scopes for it."""
+        prefixes.authorize(request, self._limits, principal)
+
     # ------------------------------------------------------------------------------------------------------ unary RPCs
 
     async def execute(
@@ -207,6 +214,11 @@ class StreamsHandlers:
         limit = codec.validate_list_request(request.prefix, request.after, request.limit)
         listing = await self._joined.streams.list_streams(request.prefix, request.after, limit, request.forks_of)
         return codec.encode_list(listing.hide_fork_sources(principal.scopes.allows_listing))
+
+    async def execute_prefix(self, request: prefixes.PrefixRequest, caller: Caller) -> pb.PrefixResponse:
+        """Measure or delete one page of the streams under a prefix."""
+        page = await prefixes.execute(self._joined.streams, request, caller.principal)
+        return pb.PrefixResponse(groups=[pb.PrefixGroup(**asdict(g)) for g in page.groups], next=page.next or "")
 
     async def read(self, request: pb.ReadRequest) -> pb.Page:
         """Return one page of a stream."""

@@ -17,6 +17,7 @@ from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHand
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner, abort
 from durable_streams_cluster.routing.messages import ANY_SHARD
+from durable_streams_cluster.service.prefixes import PrefixRequest
 from durable_streams_proto.slots import MAX_SHARDS
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsServicer, add_StreamsServicer_to_server
@@ -31,7 +32,7 @@ TRACEPARENT_KEY = "traceparent"
 """Key of the request metadata that carries the trace context of a unary write."""
 
 LARGE_RESPONSE_METHODS = frozenset(
-    f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/{name}" for name in ("Read", "List")
+    f"/{pb.DESCRIPTOR.services_by_name['Streams'].full_name}/{name}" for name in ("Read", "List", "MeasurePrefix")
 )
 """Methods whose responses may exceed one packet."""
 
@@ -73,6 +74,14 @@ class _StreamsServicer(StreamsServicer):
         return await self._run(
             "List", request, context, lambda caller: self._handlers.list_streams(request, caller.principal)
         )
+
+    async def MeasurePrefix(self, request: pb.PrefixRequest, context: Context) -> pb.PrefixResponse:  # noqa: N802
+        decoded = PrefixRequest(prefix=request.prefix, after=request.after, is_deletion=False)
+        return await self._run_prefix("MeasurePrefix", decoded, context)
+
+    async def DeletePrefix(self, request: pb.PrefixRequest, context: Context) -> pb.PrefixResponse:  # noqa: N802
+        decoded = PrefixRequest(prefix=request.prefix, after=request.after, is_deletion=True, confirms_all=request.all)
+        return await self._run_prefix("DeletePrefix", decoded, context)
 
     async def Read(self, request: pb.ReadRequest, context: Context) -> pb.Page:  # noqa: N802
         return await self._run("Read", request, context, lambda _: self._handlers.read(request))
@@ -139,6 +148,10 @@ class _StreamsServicer(StreamsServicer):
             lambda caller: self._handlers.execute(caller.principal, request, traceparent),
             body_size(request),
         )
+
+    def _run_prefix(self, method: str, request: PrefixRequest, context: Context) -> Awaitable[pb.PrefixResponse]:
+        authorize = partial(self._handlers.authorize_prefix, request)
+        return self._runner.run(method, context, authorize, partial(self._handlers.execute_prefix, request))
 
     def _run(
         self,

@@ -14,6 +14,7 @@ Modules:
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
     codings, compressor, bodies: Content negotiation, compression of responses, and decompression of request bodies.
     admin: Cluster status and leadership transfer.
+    prefixes: Measurement and deletion of the streams under a prefix.
     whoami: The description of the caller and its permissions.
     extensions: The interface through which features add routes.
     js_module: The JavaScript module for multiplexed reads, which is served at ``/durable-streams.js``.

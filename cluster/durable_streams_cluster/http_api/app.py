@@ -33,6 +33,7 @@ from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, event_source, js_module, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
+from durable_streams_cluster.http_api import prefixes as prefix_routes
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
 from durable_streams_cluster.http_api.bodies import BodyDecompressor
 from durable_streams_cluster.http_api.catch_up import CatchUpReads, send_streamed
@@ -160,6 +161,7 @@ class HttpApp:
         )
         all_routes = [extension(self) for extension in extensions]
         apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
+        apis[prefix_routes.PATH + b"/"] = prefix_routes.build_api(streams, limits)
         self._apis = {prefix: apis[prefix] for prefix in sorted(apis, key=len, reverse=True)}  # The longest one wins.
         self._views = {name: view for routes in all_routes for name, view in routes.views.items()}
         self._console = next((routes.console for routes in all_routes if routes.console is not None), None)

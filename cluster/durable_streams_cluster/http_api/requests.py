@@ -4,7 +4,7 @@ An invalid request raises ``BadRequest`` before anything is stored.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from urllib.parse import parse_qsl, unquote_plus
 
@@ -360,15 +360,15 @@ def _parse_count(text: str) -> int:
     return int(text) if _COUNT.fullmatch(text) else -1
 
 
-def decode_list(query: bytes) -> ListRequest:
-    """Decode ``GET /v1/stream/``, which lists streams (a protocol extension)."""
+def decode_parameters(query: bytes, names: Sequence[str]) -> dict[str, str]:
+    """Decode a query whose values can be paths. Each of ``names`` may occur once."""
     params: dict[str, str] = {}
     try:
         for name, value in parse_qsl(query.decode("ascii"), keep_blank_values=True, errors="strict"):
             if name == ACCESS_TOKEN_PARAMETER:
                 continue
-            if name not in ("prefix", "after", "limit", "forks_of"):
-                raise BadRequest(name or "''", "is not a list parameter; use prefix, after, limit or forks_of")
+            if name not in names:
+                raise BadRequest(name or "''", f"is not a parameter; use {', '.join(names[:-1])} or {names[-1]}")
             if name in params:
                 raise BadRequest(name, "may be given only once")
             if validation.has_control_char(value):
@@ -376,6 +376,12 @@ def decode_list(query: bytes) -> ListRequest:
             params[name] = value
     except UnicodeDecodeError:
         raise BadRequest("query", "is not UTF-8") from None
+    return params
+
+
+def decode_list(query: bytes) -> ListRequest:
+    """Decode ``GET /v1/stream/``, which lists streams (a protocol extension)."""
+    params = decode_parameters(query, ("prefix", "after", "limit", "forks_of"))
     if params.get("prefix", "").startswith(RESERVED_PREFIX):
         raise BadRequest("prefix", "begins with __ds, which is reserved for control APIs", "not_found")
     limit = params.get("limit", str(DEFAULT_LIST_LIMIT))

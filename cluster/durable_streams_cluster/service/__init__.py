@@ -15,6 +15,7 @@
 - ``seeker``: the search for the start of a read by message count or by time.
 - ``inherited``: reads and searches of the data that a fork inherits from streams on other shards.
 - ``segment_server``: the other side of those queries, on the shard that stores the data.
+- ``prefixes``: measurement and deletion of the streams under a prefix, on top of any stream service.
 - ``retention``: trimming by size and age.
 - ``prefix_rewriter``: replacement of a stream's oldest records with compacted ones, for features that compact streams.
 - ``compaction_queue``: the scheduling of those compactions.

@@ -1,8 +1,11 @@
 // Requests to the backend. The browser adds the session cookie.
 
+let isDeletingAccount = false
+
 async function request(path, options) {
   const response = await fetch(`/api${path}`, options)
-  if (response.status === 401) location.replace("/?login") // The session has ended, possibly in another tab.
+  // The session has ended, possibly in another tab.
+  if (response.status === 401 && !isDeletingAccount) location.replace("/?login")
   if (!response.ok) {
     const { detail } = await response.json().catch(() => ({}))
     throw new Error(typeof detail === "string" ? detail : `The backend responded with status ${response.status}.`)
@@ -14,6 +17,13 @@ export const get = (path) => request(path)
 
 export const post = (path, body = {}) =>
   request(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) })
+
+export async function deleteAccount() {
+  if (!confirm("Delete all of your chats and tasks permanently?")) return
+  isDeletingAccount = true // The session ends first, but this page must stay to report a failure.
+  await post("/delete-account").catch(() => alert("The deletion is incomplete. Log in and try again."))
+  location.replace("/?login")
+}
 
 export const chatPath = (id) => `/chat/${encodeURIComponent(id)}`
 

@@ -2,7 +2,7 @@
 import { generateId } from "ai"
 import { useEffect, useState } from "react"
 import { createRoot } from "react-dom/client"
-import { chatPath, get, pageUrl, post } from "./api.js"
+import { chatPath, deleteAccount, get, pageUrl, post } from "./api.js"
 import { Chat } from "./chat.jsx"
 import { Dashboard } from "./dashboard.jsx"
 import { Login } from "./login.jsx"
@@ -33,6 +33,9 @@ function Sidebar({ session, chats, currentId }) {
         </div>
         <button onClick={logOut}>Log out</button>
       </div>
+      <button className="delete-account" onClick={deleteAccount}>
+        Delete my account
+      </button>
     </aside>
   )
 }

@@ -1014,6 +1014,92 @@ class ListedStream(_message.Message):
 Global___ListedStream: _TypeAlias = ListedStream  # noqa: Y015
 
 @_typing.final
+class PrefixRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    ALL_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
+    """A path followed by "/", or empty for all streams. "tenants/NAME/" includes the tenant's Yjs documents."""
+    after: _builtins.str
+    """The `next` of the previous page."""
+    all: _builtins.bool
+    """Confirms the deletion of the empty prefix."""
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.str = ...,
+        after: _builtins.str = ...,
+        all: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "all", b"all", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrefixRequest: _TypeAlias = PrefixRequest  # noqa: Y015
+
+@_typing.final
+class PrefixResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUPS_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    next: _builtins.str
+    """The value of `after` for the next page. Empty on the last page."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrefixGroup]:
+        """The totals of this page only. A group can continue on later pages."""
+
+    def __init__(
+        self,
+        *,
+        groups: _abc.Iterable[Global___PrefixGroup] | None = ...,
+        next: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "next", b"next"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrefixResponse: _TypeAlias = PrefixResponse  # noqa: Y015
+
+@_typing.final
+class PrefixGroup(_message.Message):
+    """The streams that share the next path segment, or those directly under the requested prefix."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIX_FIELD_NUMBER: _builtins.int
+    STREAMS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    FORKED_STREAMS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
+    streams: _builtins.int
+    size_bytes: _builtins.int
+    """The size of the retained data, including what forks inherit."""
+    forked_streams: _builtins.int
+    """The number of streams that have forks. A fork outside the prefix keeps the data that it inherits."""
+    def __init__(
+        self,
+        *,
+        prefix: _builtins.str = ...,
+        streams: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        forked_streams: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forked_streams", b"forked_streams", "prefix", b"prefix", "size_bytes", b"size_bytes", "streams", b"streams"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PrefixGroup: _TypeAlias = PrefixGroup  # noqa: Y015
+
+@_typing.final
 class ReadRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -74,6 +74,16 @@ class StreamsStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListResponse.FromString,
                 _registered_method=True)
+        self.MeasurePrefix = channel.unary_unary(
+                '/durable_streams.v1.Streams/MeasurePrefix',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.PrefixRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.PrefixResponse.FromString,
+                _registered_method=True)
+        self.DeletePrefix = channel.unary_unary(
+                '/durable_streams.v1.Streams/DeletePrefix',
+                request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.PrefixRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.PrefixResponse.FromString,
+                _registered_method=True)
         self.Read = channel.unary_unary(
                 '/durable_streams.v1.Streams/Read',
                 request_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ReadRequest.SerializeToString,
@@ -163,6 +173,21 @@ class StreamsServicer(object):
     def List(self, request, context):
         """Lists streams, sorted by path. Omits the internal streams under "__ds/". Gateways manage those, their format may
         change, and applications must not use them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MeasurePrefix(self, request, context):
+        """Counts one page of the streams under a prefix. This is the dry run of DeletePrefix. Requires the `list` scope.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeletePrefix(self, request, context):
+        """Deletes one page of the streams under a prefix. Requires the `list` and `delete` scopes for the whole prefix. Each
+        stream counts as one request against the rate limit. After an error, repeat the request to delete the rest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -285,6 +310,16 @@ def add_StreamsServicer_to_server(servicer, server):
                     servicer.List,
                     request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.ListResponse.SerializeToString,
+            ),
+            'MeasurePrefix': grpc.unary_unary_rpc_method_handler(
+                    servicer.MeasurePrefix,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.PrefixRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.PrefixResponse.SerializeToString,
+            ),
+            'DeletePrefix': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeletePrefix,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_streams__pb2.PrefixRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_streams__pb2.PrefixResponse.SerializeToString,
             ),
             'Read': grpc.unary_unary_rpc_method_handler(
                     servicer.Read,
@@ -533,6 +568,60 @@ class Streams(object):
             '/durable_streams.v1.Streams/List',
             durable__streams__proto_dot_v1_dot_streams__pb2.ListRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_streams__pb2.ListResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MeasurePrefix(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Streams/MeasurePrefix',
+            durable__streams__proto_dot_v1_dot_streams__pb2.PrefixRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.PrefixResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeletePrefix(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Streams/DeletePrefix',
+            durable__streams__proto_dot_v1_dot_streams__pb2.PrefixRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_streams__pb2.PrefixResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -68,6 +68,12 @@ class StreamsStub:
     """Lists streams, sorted by path. Omits the internal streams under "__ds/". Gateways manage those, their format may
     change, and applications must not use them.
     """
+    MeasurePrefix: _grpc.UnaryUnaryMultiCallable[_streams_pb2.PrefixRequest, _streams_pb2.PrefixResponse]
+    """Counts one page of the streams under a prefix. This is the dry run of DeletePrefix. Requires the `list` scope."""
+    DeletePrefix: _grpc.UnaryUnaryMultiCallable[_streams_pb2.PrefixRequest, _streams_pb2.PrefixResponse]
+    """Deletes one page of the streams under a prefix. Requires the `list` and `delete` scopes for the whole prefix. Each
+    stream counts as one request against the rate limit. After an error, repeat the request to delete the rest.
+    """
     Read: _grpc.UnaryUnaryMultiCallable[_streams_pb2.ReadRequest, _streams_pb2.Page]
     """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6), near the end or at a time."""
     Follow: _grpc.StreamStreamMultiCallable[_streams_pb2.FollowRequestBatch, _streams_pb2.FollowResponseBatch]
@@ -143,6 +149,12 @@ class StreamsAsyncStub(StreamsStub):
     List: _aio.UnaryUnaryMultiCallable[_streams_pb2.ListRequest, _streams_pb2.ListResponse]  # type: ignore[assignment]
     """Lists streams, sorted by path. Omits the internal streams under "__ds/". Gateways manage those, their format may
     change, and applications must not use them.
+    """
+    MeasurePrefix: _aio.UnaryUnaryMultiCallable[_streams_pb2.PrefixRequest, _streams_pb2.PrefixResponse]  # type: ignore[assignment]
+    """Counts one page of the streams under a prefix. This is the dry run of DeletePrefix. Requires the `list` scope."""
+    DeletePrefix: _aio.UnaryUnaryMultiCallable[_streams_pb2.PrefixRequest, _streams_pb2.PrefixResponse]  # type: ignore[assignment]
+    """Deletes one page of the streams under a prefix. Requires the `list` and `delete` scopes for the whole prefix. Each
+    stream counts as one request against the rate limit. After an error, repeat the request to delete the rest.
     """
     Read: _aio.UnaryUnaryMultiCallable[_streams_pb2.ReadRequest, _streams_pb2.Page]  # type: ignore[assignment]
     """Returns one page of complete appends, starting at an offset (PROTOCOL 5.6), near the end or at a time."""
@@ -264,6 +276,24 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_streams_pb2.ListResponse, _abc.Awaitable[_streams_pb2.ListResponse]]:
         """Lists streams, sorted by path. Omits the internal streams under "__ds/". Gateways manage those, their format may
         change, and applications must not use them.
+        """
+
+    @_abc_1.abstractmethod
+    def MeasurePrefix(
+        self,
+        request: _streams_pb2.PrefixRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.PrefixResponse, _abc.Awaitable[_streams_pb2.PrefixResponse]]:
+        """Counts one page of the streams under a prefix. This is the dry run of DeletePrefix. Requires the `list` scope."""
+
+    @_abc_1.abstractmethod
+    def DeletePrefix(
+        self,
+        request: _streams_pb2.PrefixRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_streams_pb2.PrefixResponse, _abc.Awaitable[_streams_pb2.PrefixResponse]]:
+        """Deletes one page of the streams under a prefix. Requires the `list` and `delete` scopes for the whole prefix. Each
+        stream counts as one request against the rate limit. After an error, repeat the request to delete the rest.
         """
 
     @_abc_1.abstractmethod

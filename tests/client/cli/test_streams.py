@@ -56,6 +56,18 @@ def test_lists_and_deletes_forks_of_deleted_stream(run: Run) -> None:
     assert run("create", source)[0] == run("head", other)[0] == 0
 
 
+def test_measures_prefix_and_deletes_it_only_if_confirmed(run: Run) -> None:
+    prefix = f"{uuid4().hex}/"
+    for name in ("a/1", "a/2"):
+        assert run("append", prefix + name, "abc", "--create")[0] == 0
+    assert run("delete-prefix", "", "--yes")[0] == run("delete-prefix", prefix, "--all", "--yes")[0] == 2
+    assert run("delete-prefix", prefix)[:2] == (2, run("usage", prefix)[1])
+    row = {"prefix": f"{prefix}a/", "streams": 2, "sizeBytes": 6, "forkedStreams": 0}
+    assert json.loads(run("usage", prefix, "-o", "json")[1]) == row
+    assert run("delete-prefix", prefix, "--yes")[1].split()[-4:] == ["deleted", "2", "6", "0"]
+    assert run("usage", prefix, "-o", "json") == (0, "", "")
+
+
 def test_stream_lifecycle(run: Run) -> None:
     path = uuid4().hex
     assert run("create", path, "--json", "--ttl", "1h") == (0, f"created: {path} (application/json)\n", "")

@@ -196,6 +196,8 @@ HTTP: Mapping[str, Row] = {
         lambda t: t.http(f"PATCH {STREAM}", {"stream-lease": "renew", **HOLDER_HEADERS}), "append", setup=leased
     ),
     "stream.delete": Row(http(f"DELETE {STREAM}"), "delete"),
+    "prefix.measure": Row(http("GET /v1/stream/__ds/prefix?prefix={t}/"), "list"),
+    "prefix.delete": Row(http("DELETE /v1/stream/__ds/prefix?prefix={t}/"), "list delete"),
     "stream.list": Row(http("GET /v1/stream/?prefix={t}/"), "list"),
     "stream.multiplex": Row(multiplexed("streams", "{t}/s"), "read", [LIVE_READS]),
     "stream.multiplex prefix": Row(multiplexed("prefixes", "{t}/"), "list", [LIVE_READS]),
@@ -343,6 +345,8 @@ RPCS: Mapping[str, Row] = {
     "Streams.Follow": Row(
         lambda t: t.rpc("Streams.Follow", requests=[{"read_id": 1, "start": {"path": t.stream}}]), "read", [LIVE_READS]
     ),
+    "Streams.MeasurePrefix": Row(lambda t: t.rpc("Streams.MeasurePrefix", prefix=f"{t.name}/"), "list"),
+    "Streams.DeletePrefix": Row(lambda t: t.rpc("Streams.DeletePrefix", prefix=f"{t.name}/"), "list delete"),
     "Streams.List": Row(lambda t: t.rpc("Streams.List", prefix=f"{t.name}/"), "list"),
     "Streams.WatchPrefix": Row(lambda t: t.rpc("Streams.WatchPrefix", prefix=f"{t.name}/"), "list", [LIVE_READS]),
     "Streams.WatchTopology": Row(rpc("Streams.WatchTopology"), ""),

@@ -41,6 +41,27 @@ def listed_paths(page: Page) -> Locator:
     return page.locator("tbody .streams-name")
 
 
+def test_measures_and_deletes_prefix(console: Console, deployment: Deployment, prefix: str) -> None:
+    for name in ("alice/1", "al/tasks", *(f"al/chats/{number}" for number in range(101))):
+        create_stream(deployment, prefix + name, "1")
+    page = console.open(deployment, list_link(f"{prefix}al"))
+    usage, dialog = page.get_by_role("button", name="Usage"), page.get_by_role("dialog")
+    expect(usage).to_be_disabled()
+    page.get_by_label("Path prefix").fill(f"{prefix}al/")
+    usage.click()
+    expect(dialog.get_by_role("status")).to_contain_text("Total: 102 streams")
+    expect(dialog.locator("tbody td:nth-child(2)")).to_have_text(["101", "1"])
+    console.check_accessibility()
+    console.screenshot("prefix-usage")
+    dialog.get_by_role("button", name="Delete these streams").click()
+    dialog.get_by_role("textbox").fill(f"{prefix}al/")
+    console.screenshot("prefix-delete")
+    dialog.get_by_role("button", name="Delete streams").click()
+    expect(dialog).to_have_count(0)
+    page.get_by_label("Path prefix").fill(prefix)
+    expect(listed_paths(page)).to_have_text([f"{prefix}alice/1"])
+
+
 def test_filters_by_prefix_and_pages_in_both_directions(console: Console, deployment: Deployment, prefix: str) -> None:
     paths = [f"{prefix}logs/{number:02}" for number in range(PAGE_SIZE + 5)]
     # "first" makes the unfiltered page differ, so that the test waits for the filter before it turns the page.

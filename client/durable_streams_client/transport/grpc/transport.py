@@ -38,6 +38,8 @@ from durable_streams_client.types import (
     Offset,
     Page,
     PrefixListed,
+    PrefixPage,
+    PrefixUsage,
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
@@ -176,6 +178,13 @@ class GrpcTransport:
         return codec.decode_head(
             await self._invoke(lambda target: self._stub(target).Head, pb.HeadRequest(path=path), timeout_s, path=path)
         )
+
+    async def scan_prefix(self, prefix: str, after: str, timeout_s: float, *, delete: bool) -> PrefixPage:
+        """Call ``MeasurePrefix`` or ``DeletePrefix``."""
+        request = pb.PrefixRequest(prefix=prefix, after=after, all=not prefix)
+        method, kind = ("DeletePrefix", RequestKind.WRITE) if delete else ("MeasurePrefix", RequestKind.READ)
+        page = await self._invoke(lambda target: getattr(self._stub(target), method), request, timeout_s, kind)
+        return [PrefixUsage(g.prefix, g.streams, g.size_bytes, g.forked_streams) for g in page.groups], page.next
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:
         """Call ``List``."""

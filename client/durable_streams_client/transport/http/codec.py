@@ -15,6 +15,7 @@ from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.types import Token
 
 DEFAULT_BASE_PATH = "/v1/stream"
+PREFIX_PATH = "__ds/prefix"
 REVOKE_PATH = "__ds/revoke-tokens"
 RESERVED_PREFIX = "__ds/"
 """The path prefix of the subscription API, relative to the base URL."""
@@ -274,6 +275,16 @@ def decode_renew_lease(response: Response) -> int:
     return round(float(response.require_header("stream-lease-duration")) * 1000)
 
 
+def decode_prefix_page(response: Response) -> types.PrefixPage:
+    """Decode one page of the measurement or deletion of a prefix."""
+    try:
+        body = json.loads(response.body)
+        rows = [(row["prefix"], row["streams"], row["sizeBytes"], row["forkedStreams"]) for row in body["groups"]]
+    except (ValueError, LookupError, TypeError):
+        raise DurableStreamError("the response is not the usage of a prefix; is this the URL of a node?") from None
+    return [types.PrefixUsage(*row) for row in rows], body.get("next", "")
+
+
 def decode_list(response: Response) -> types.Listing:
     """Decode a stream listing."""
     try:
@@ -434,7 +445,8 @@ def is_subscription_client_error(path: str, status: int) -> bool:
 
     The transport returns such a response instead of raising, so that ``HttpSubscriptions`` can decode the error.
     """
-    return path.startswith(RESERVED_PREFIX) and path != REVOKE_PATH and 400 <= status < 500 and status not in (408, 429)
+    is_subscription = path.startswith(RESERVED_PREFIX) and path not in (PREFIX_PATH, REVOKE_PATH)
+    return is_subscription and 400 <= status < 500 and status not in (408, 429)
 
 
 def decode_error(response: Response, method: str, path: str, request_headers: Headers) -> DurableStreamError:

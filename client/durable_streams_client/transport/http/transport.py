@@ -36,6 +36,7 @@ from durable_streams_client.types import (
     Listing,
     Offset,
     Page,
+    PrefixPage,
     ReadBounds,
     RenewLeaseRequest,
     ReplaceMetadataRequest,
@@ -240,6 +241,14 @@ class HttpTransport:
     async def head(self, path: str, timeout_s: float) -> HeadResult:
         """Send a HEAD."""
         return codec.decode_head(await self._request("HEAD", path, loop_time() + timeout_s))
+
+    async def scan_prefix(self, prefix: str, after: str, timeout_s: float, *, delete: bool) -> PrefixPage:
+        """Send a GET or a DELETE to the prefix route."""
+        method, params = "DELETE" if delete else "GET", {"prefix": prefix, "after": after}
+        if delete and not prefix:
+            params["all"] = "true"
+        response = await self._request(method, codec.PREFIX_PATH, loop_time() + timeout_s, params=params)
+        return codec.decode_prefix_page(response)
 
     async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:
         """Send a GET to the base URL."""

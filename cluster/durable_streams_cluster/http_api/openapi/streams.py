@@ -436,6 +436,32 @@ _LIST = Operation(
     },
     errors=[*API_ERRORS, Error(404, "not_found"), NOT_ACCEPTABLE],
 )
+_PREFIX_PARAMETERS = [
+    Query("prefix", "A path followed by `/`. The default is all streams."),
+    Query("after", "The `next` of the previous page."),
+]
+_PREFIX_GROUP = record({"prefix": STRING, "streams": integer(), "sizeBytes": integer(), "forkedStreams": integer()})
+_PREFIX_PAGE = record({"groups": array(_PREFIX_GROUP)}, next=explain(STRING, "Only the last page lacks it."))
+_MEASURE_PREFIX = Operation(
+    name="measurePrefix",
+    request="GET /v1/stream/__ds/prefix",
+    routes=["prefix.measure"],
+    summary="Measure one page of the streams under a prefix",
+    scopes="`list` on the prefix",
+    parameters=_PREFIX_PARAMETERS,
+    responses={200: Success("The totals of this page, by next path segment.", [], {"application/json": _PREFIX_PAGE})},
+    errors=[*API_ERRORS, *ROUTE_ERRORS, Error(414, "path_too_long")],
+)
+_DELETE_PREFIX = Operation(
+    name="deletePrefix",
+    request="DELETE /v1/stream/__ds/prefix",
+    routes=["prefix.delete"],
+    summary="Delete one page of the streams under a prefix",
+    scopes="`list` and `delete` on the prefix",
+    parameters=[*_PREFIX_PARAMETERS, Query("all", "Confirms an empty prefix.", one_of("true"))],
+    responses=_MEASURE_PREFIX.responses,
+    errors=[*_MEASURE_PREFIX.errors, *WRITE_ERRORS],
+)
 _RELATIVE_URL = explain(matching("[!-~]*"), "A percent-encoded URL, relative to `/v1/stream/`.")
 _LABEL = explain(matching("[!-~]*"), "The `id` of the entry's events. The default is `url`.")
 _ENTRY_OFFSET = explain(nullable(matching("[!-~]*")), "The start position. An invalid one gets an `error` event.")
@@ -494,5 +520,16 @@ def describe(views: Mapping[str, str]) -> Section:
     return Section(
         title="Streams",
         description="The Durable Streams protocol, with the extensions of this server.",
-        operations=[_CREATE, _APPEND, _describe_read(views), _HEAD, _UPDATE, _DELETE, _LIST, _MULTIPLEX],
+        operations=[
+            _CREATE,
+            _APPEND,
+            _describe_read(views),
+            _HEAD,
+            _UPDATE,
+            _DELETE,
+            _LIST,
+            _MEASURE_PREFIX,
+            _DELETE_PREFIX,
+            _MULTIPLEX,
+        ],
     )

@@ -17,6 +17,7 @@ import { pager } from "./pager.js";
 import { fetchPage } from "./pages.js";
 import { isReadablePath, noStreamsState, restrictedState } from "./placeholders.js";
 import { streamTable } from "./table.js";
+import { openUsageDialog } from "./usage.js";
 
 await loadStyles(new URL("./streams.css", import.meta.url));
 
@@ -36,10 +37,15 @@ export async function render({ root, query, signal }) {
   function move(changes) {
     const { prefix, after, isGrouped } = Object.assign(position, { after: "" }, changes);
     updateQuery({ prefix: prefix || null, after: after || null, view: isGrouped ? "folders" : null });
+    usage.disabled = !isMeasurable(prefix);
     results.show({ ...position });
     root.scrollTop = 0;
   }
 
+  const isMeasurable = (prefix) => (prefix === "" || prefix.endsWith("/")) && session.canList(prefix);
+  const usage = button({ label: "Usage", onclick: () => openUsageDialog(position.prefix, signal) });
+  usage.title = "Measure or delete the streams under a prefix that ends with /";
+  usage.disabled = !isMeasurable(position.prefix);
   const create = () => openCreateDialog(position.prefix);
   const mayCreate = session.canAny("create");
   if (mayCreate) addShortcut({ keys: "n", description: "New stream", run: create, signal });
@@ -57,7 +63,7 @@ export async function render({ root, query, signal }) {
       title: "Streams",
       actions: mayCreate ? [button({ label: "New stream", icon: "plus", variant: "primary", onclick: create })] : [],
     }),
-    h("div", { class: "toolbar" }, searchForm(position.prefix, (prefix) => move({ prefix }), signal), grouping),
+    h("div", { class: "toolbar" }, searchForm(position.prefix, (prefix) => move({ prefix }), signal), grouping, usage),
     results.element,
   );
   results.show({ ...position });
