@@ -26,7 +26,7 @@ from durable_streams_cluster.config.schema import (
 from durable_streams_cluster.config.server import HTTP_HELP, OPS_HELP, ServerConfig
 from durable_streams_cluster.config.sources import Values, resolve_arguments
 from durable_streams_cluster.config.tls import PeerTlsSettings
-from durable_streams_cluster.config.value_types import ADDRESS, SWITCH, int_between, split_list
+from durable_streams_cluster.config.value_types import ADDRESS, SWITCH, int_between, parse_duration, split_list
 from durable_streams_common.parsing import parse_host, parse_size
 
 _PUBLIC_HTTPS = "https://*:*"
@@ -100,6 +100,7 @@ _PEERS = ValueType("HOST:PEERPORT,...", lambda text: tuple(map(parse_address, sp
 _RESERVE = ValueType("SIZE", lambda text: 0 if text == "auto" else parse_size(text), "size")
 _POLICIES = ValueType("PREFIX RULE=VALUE...,...", parse_policies, "rules")
 _THRESHOLD = ValueType("SIZE", _parse_compaction_threshold, "size")
+_PACK_AFTER = ValueType("TIME", lambda text: None if text == "off" else parse_duration(text, 365), "duration")
 _WEBHOOKS = ValueType("PATTERN,...", _parse_webhooks, "list")
 
 
@@ -191,6 +192,9 @@ class Config(ServerConfig):
         _THRESHOLD,
         "256KiB",
         "size of new updates that triggers compaction of a Yjs document",
+    )
+    pack_after_s: float | None = GENERAL.setting(
+        "pack-after", _PACK_AFTER, "1h", "age at which the leader packs appends into compressed blocks, or off"
     )
     webhooks: tuple[str, ...] = GENERAL.setting(
         "webhooks.allow",

@@ -10,6 +10,7 @@ from durable_streams_cluster.driver.ready_loop import ReadyLoop
 from durable_streams_cluster.driver.removal import Removal
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
+from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.read_barrier import ReadBarrier
 from durable_streams_cluster.streams.commands import AssignSlots, Command
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -168,6 +169,12 @@ class GroupHandle:
     def can_append(self) -> bool:
         """Whether this node is the leader, and neither a write stall nor a leadership transfer holds up its writes."""
         return self._replica.core.may_propose and not self._admission.is_stalled
+
+    @property
+    def disk_pressure(self) -> DiskPressure:
+        """The disk pressure of this node, but at least ``HIGH`` if too few voters have space for appends."""
+        pressure = self._admission.disk_pressure(0)
+        return max(pressure, DiskPressure.HIGH) if self._replica.core.is_quorum_low_on_disk else pressure
 
     @property
     def leader_since_ms(self) -> int:

@@ -48,6 +48,7 @@ from durable_streams_cluster.server.readiness import check_disk, check_leader, c
 from durable_streams_cluster.server.sharding import Peering, build_sharded_node
 from durable_streams_cluster.service.background import BackgroundTasks
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.service.packer import Packer
 from durable_streams_cluster.storage import data_dir
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
@@ -202,6 +203,11 @@ class NodeServices(Generic[F]):
         )
         features = self.features = FeatureSet(feature.on_node(context) for feature in environment.features)
         broadcaster.subscribe(self, features.deliver)
+        leader_tasks = dict(features.leader_tasks)
+        if config.pack_after_s is not None:
+            packer = Packer(driver.group, config.policies, config.pack_after_s)
+            metrics.register(packer.collect_metrics)
+            leader_tasks["packer"] = packer.run_round
         self.background = BackgroundTasks(
             driver.group,
             local,
@@ -212,7 +218,7 @@ class NodeServices(Generic[F]):
                 **({"sharding": sharded.run} if sharded is not None else {}),
                 **features.tasks,
             },
-            leader_tasks=features.leader_tasks,
+            leader_tasks=leader_tasks,
         )
 
         app = self.app = HttpApp(

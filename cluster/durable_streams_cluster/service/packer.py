@@ -1,0 +1,192 @@
+"""The leader's selection and pacing of packing (docs/design/storage.md#the-packer).
+
+A stream's records are packed once they are older than ``pack-after``, if they fill a block or the stream has no newer
+record. Appends put a stream in a queue. A round-robin scan finds the streams that the queue misses, for example after
+an election.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Collection, Generator, Iterator
+from functools import partial
+from itertools import islice, takewhile
+from typing import TypeVar, cast
+
+from durable_streams_cluster.config.prefix_policies import Policies
+from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
+from durable_streams_cluster.raft import DiskPressure
+from durable_streams_cluster.replica.notifier import AppendedRecords
+from durable_streams_cluster.service.scan import STREAMS_PER_ROUND, ProposalLimiter, StreamScanner
+from durable_streams_cluster.streams import packing
+from durable_streams_cluster.streams.commands import Pack
+from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter
+
+T = TypeVar("T")
+
+MAX_QUEUED_STREAMS = 50_000
+CHECKS_PER_AGE = 4
+"""A queued stream is checked this many times per ``pack-after``. A check can read almost a block's records in vain."""
+LOW_DISK_AGE_MS = 60_000
+"""Upper limit on ``pack-after`` while free disk space is close to the reserve."""
+BUSY_SHARE = 0.06
+"""The packer's share of the event loop's time while the node serves clients."""
+QUIET_S = 0.1
+"""Time without appends and reads after which the packer runs at full speed."""
+MAX_CREDIT_S = 0.05
+"""The packer makes up for this much of a delay. On a saturated event loop, every pause lasts longer than requested."""
+SLICE_S = 0.001
+"""Time after which the packer yields to the event loop even at full speed."""
+APPLY_S = 0.0005
+"""Estimated time to replicate and apply one ``Pack``, which counts against the share."""
+
+
+class Pacer:
+    """A limiter that keeps background work to ``BUSY_SHARE`` of the time while the node serves clients.
+
+    Attributes:
+        has_new_writes: Set by the owner whenever a client's write is applied.
+        work_s: The total time of the work so far.
+    """
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+        self._read_bytes = metrics.read_bytes
+        self._busy_until_s = self._resume_at_s = self._yield_at_s = self._now_s()
+        self.has_new_writes = False
+        self.work_s = 0.0
+
+    def _now_s(self) -> float:
+        return self._metrics.monotonic_ns() / 1e9
+
+    async def run(self, slices: Generator[None, None, T]) -> T:
+        """Run a computation that yields after each slice of work, and return its result."""
+        while True:
+            started_s = self._now_s()
+            try:
+                next(slices)
+            except StopIteration as stop:
+                return cast("T", stop.value)
+            finally:
+                await self.charge(self._now_s() - started_s)
+
+    async def charge(self, work_s: float) -> None:
+        """Account for completed work, and wait until more is allowed."""
+        self.work_s += work_s
+        now_s = self._now_s()
+        if self.has_new_writes or self._read_bytes != self._metrics.read_bytes:
+            self.has_new_writes, self._read_bytes = False, self._metrics.read_bytes
+            self._busy_until_s = now_s + QUIET_S
+        if now_s < self._busy_until_s:
+            self._resume_at_s = max(self._resume_at_s, now_s - MAX_CREDIT_S) + work_s / BUSY_SHARE
+            should_yield = self._resume_at_s > now_s
+        else:
+            should_yield = self._yield_at_s < now_s
+        if should_yield:
+            await asyncio.sleep(max(0, self._resume_at_s - now_s))
+            self._yield_at_s = self._now_s() + SLICE_S
+
+
+class Packer:
+    """The leader's task that replaces old records with compressed blocks."""
+
+    def __init__(self, group: GroupHandle, policies: Policies, pack_after_s: float) -> None:
+        self._group = group
+        self._policies = policies
+        self._pack_after_ms = round(pack_after_s * 1000)
+        self._queue: OrderedDict[str, int] = OrderedDict()
+        """The streams with recent appends, and the cluster time (ms) at which each was queued, oldest first."""
+        self._scanner = StreamScanner(group.view, [""])
+        self._pacer = Pacer(group.metrics)
+        self._unfinished: list[str] = []
+        """The streams that were just packed and may have more to pack."""
+        self._block_count = self._input_bytes = self._output_bytes = 0
+        group.notifier.subscribe(self._on_change)
+
+    def _on_change(self, paths: Collection[str], _appended: AppendedRecords) -> None:
+        for path in paths:
+            self._pacer.has_new_writes = True
+            if path not in self._queue and self._group.is_leader:
+                self._enqueue(path)
+
+    def _enqueue(self, path: str) -> None:
+        if len(self._queue) < MAX_QUEUED_STREAMS:
+            self._queue.setdefault(path, self._group.cluster_time_ms())
+
+    @property
+    def _can_pack(self) -> bool:
+        # A block takes space before its records are reclaimed, and the disk reserve must remain for deletions.
+        return self._group.is_active_leader and self._group.disk_pressure < DiskPressure.HIGH
+
+    def _min_age_ms(self) -> int:
+        is_disk_low = self._group.disk_pressure > DiskPressure.NORMAL
+        return min(self._pack_after_ms, LOW_DISK_AGE_MS) if is_disk_low else self._pack_after_ms
+
+    async def run_round(self) -> None:
+        """Pack one block per stream in successive batches of streams, until a batch has nothing to pack."""
+        while self._can_pack:
+            proposals = ProposalLimiter()
+            for path in await self._pacer.run(self._next_batch()):
+                command = None
+                with self._group.supervisor.report_errors("packer", path=path):
+                    command = await self._pacer.run(self._build(path))
+                if command is None:
+                    continue
+                if not self._can_pack:
+                    break
+                future = self._group.propose(command, COMMAND_OVERHEAD_BYTES + len(command.block))
+                future.add_done_callback(partial(self._on_applied, command))
+                await proposals.add(future)
+                await self._pacer.charge(APPLY_S)
+            await proposals.drain()
+            if not self._unfinished:
+                return
+
+    def _next_batch(self) -> Generator[None, None, Collection[str]]:
+        """Return the unfinished streams and, unless they are many, the due streams of the queue and of the scan."""
+        paths, self._unfinished = self._unfinished, []
+        if len(paths) <= STREAMS_PER_ROUND:
+            due_ms = self._group.cluster_time_ms() - self._min_age_ms() // CHECKS_PER_AGE
+            due = takewhile(lambda path: self._queue[path] <= due_ms, self._queue)
+            for path in list(islice(due, STREAMS_PER_ROUND)):
+                del self._queue[path]
+                paths.append(path)
+            yield
+            paths += (path for path in self._scanner.next_batch() if path not in self._queue)
+        return dict.fromkeys(paths)
+
+    def _build(self, path: str) -> Generator[None, None, Pack | None]:
+        """Return the stream's next ``Pack``, if one is due. Queue the stream again if it has recent appends."""
+        view, min_bytes = self._group.view, packing.MIN_PACK_BYTES
+        stream = view.find_live(path)
+        if stream is None:
+            return None
+        ref, meta = stream
+        # State compaction would soon replace the blocks.
+        if not packing.is_packable(meta, min_bytes) or self._policies.for_path(path).compact_state is not None:
+            return None
+        before_ms = self._group.cluster_time_ms() - self._min_age_ms()
+        # ``meta.touched_at`` does not tell the time of the last append, because reads advance it too.
+        last_append = view.end_and_time(ref, meta.tail - 1)
+        is_active = last_append is not None and last_append[1] >= before_ms
+        if is_active:
+            self._enqueue(path)
+        return (yield from packing.build_pack(view, ref, meta, before_ms, min_bytes=min_bytes, only_full=is_active))
+
+    def _on_applied(self, command: Pack, _result: object) -> None:
+        with self._group.supervisor.report_errors("packer", path=command.path):
+            stream = self._group.view.find_live(command.path)
+            if stream is None or stream[1].packed_upto != command.end:
+                return  # The command failed or was stale.
+            self._unfinished.append(command.path)
+            if command.block:
+                self._block_count += 1
+                self._input_bytes += command.end - command.start
+                self._output_bytes += len(command.block)
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield the packer's metric families."""
+        yield counter("packed_blocks", "Blocks that this node packed as the leader.", self._block_count)
+        yield counter("packed_input_bytes", "Bytes of stream data that this node packed.", self._input_bytes)
+        yield counter("packed_output_bytes", "Compressed size of the blocks that this node packed.", self._output_bytes)
+        work_help = f"Event loop time of the packer. A rate of {BUSY_SHARE} or more means that it has a backlog."
+        yield counter("packer_seconds", work_help, self._pacer.work_s)
