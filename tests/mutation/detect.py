@@ -13,16 +13,18 @@ from typing import Final, NamedTuple
 
 from tests.mutation.bugs import PATCHES, POWER_LOSS, SOURCE_ROOTS, Detector, plant
 from tests.robustness.power_loss.runner import run_power_loss
+from tests.simulation.knobs import FIRST_PACKING_SEED
 from tests.simulation.runner import FIRST_SHARDED_SEED
 from tests.support.server_process import ROOT
 
 SEARCHED_TESTS: Final = {
     "cluster": ("raft", "replica", "driver", "membership"),
     "node": ("storage", "driver", "replica"),
+    "packing": ("streams", "storage"),
     "sharding": ("streams", "routing", "features/subscriptions"),
 }
 """For each directory of patches, the directories of ``tests/cluster`` to search for a failing test."""
-FIRST_SEEDS: Final = {"cluster": 0, "sharding": FIRST_SHARDED_SEED}
+FIRST_SEEDS: Final = {"cluster": 0, "packing": FIRST_PACKING_SEED, "sharding": FIRST_SHARDED_SEED}
 """For the directories of patches that the simulation can catch, the first seed of a search."""
 TEST_TIMEOUT_S: Final = 60
 """Time limit for one test. A test that exceeds it counts as failed."""

@@ -29,6 +29,9 @@ must converge.
 ``sdk_workload`` runs the SDK's gRPC writer with lost replies and recreated paths. ``lease_workload`` checks that a
 writer lease expires exactly once if its writer dies, and never while it is renewed.
 
+From seed 40 on, two thirds of the seeds pack all streams within seconds. ``packing_workload`` then also races packing
+against trims, forks, deletions and recreation.
+
 ``access`` enables authentication in two thirds of the seeds, and admits each client's request with the node's own
 checks. ``rejected_workload`` checks that nodes refuse appends without permission or with invalid events.
 

@@ -11,6 +11,7 @@ from durable_streams_cluster.features.yjs import merge_worker
 from durable_streams_cluster.raft import progress
 from durable_streams_cluster.replica import conf_change, feature_level, forwarding, log_compaction, proposer, snapshots
 from durable_streams_cluster.service import backup_holds, pins, prefix_rewriter
+from durable_streams_cluster.streams import blocks, packing
 from durable_streams_cluster.streams import compaction as stream_compaction
 from durable_streams_cluster.transport import codec
 
@@ -53,6 +54,21 @@ SHARDING_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (backup_holds, "MAX_HOLD_MS", (1_000, 3_000)),
 )
 """The same for the constants that only sharded seeds override."""
+PACKING_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
+    (packing, "MIN_PACK_BYTES", (1, 50, 500)),
+    (blocks, "MAX_BLOCK_APPENDS", (4, 16, 4_096)),
+)
+"""The same for the seeds that pack."""
+FIRST_PACKING_SEED = 40
+
+
+def is_packing_seed(seed: int) -> bool:
+    """Return whether a seed packs, as two thirds do.
+
+    The first plain and sharded seeds never pack. They detect most planted bugs, and stay valid if packing changes.
+    """
+    number = seed % 1_000_000
+    return number >= FIRST_PACKING_SEED and number % 3 != 2
 
 
 def randomize_knobs(random: Random) -> None:

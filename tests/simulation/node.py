@@ -221,6 +221,7 @@ class NodeProcess:
         return replace(
             CONFIG,
             node=node.name,
+            pack_after_s=node.world.pack_after_s,
             initial_cluster=tuple(Member(name, parse_address(address)) for name, address in node.initial.items()),
             join=tuple(map(parse_address, node.join)),
             moved_from=tuple(map(parse_address, node.moved_from)),

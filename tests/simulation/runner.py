@@ -22,7 +22,12 @@ FIRST_SHARDED_SEED = 1_000_000_000
 """Seeds from this number on run several shards."""
 COLLECT_EVERY = 8
 """Number of seeds per garbage collection."""
+_PACKING_COVERAGE = (
+    "packed by the leader",
+    *(f"packed stream {event}" for event in ("trimmed", "forked", "deleted", "recreated")),
+)
 REQUIRED_COVERAGE = (
+    *_PACKING_COVERAGE,
     *("kill", "power cut", "power cut all nodes", "terminate", "pause", "wall clock jump"),
     *("partition", "one way partition", "pair partition", "reset connections", "clog link"),
     *("unstable leaders", "figure eight", "contested elections", "voter crash in split vote"),
@@ -40,6 +45,7 @@ REQUIRED_COVERAGE = (
 )
 """Events that must each occur in a minimum share of the seeds, to prove that the simulation exercises them."""
 REQUIRED_SHARDED_COVERAGE = (
+    *_PACKING_COVERAGE,
     *SHARD_FAULTS,
     *(f"crash after {step}" for step in ForkStep),
     *("leader change", "snapshot installed", "node removed", "unknown outcome", "live read reconnected"),

@@ -25,12 +25,13 @@ from tests.simulation.clients import (
 from tests.simulation.cluster import MEMBERSHIP_TIMEOUT_S, Cluster
 from tests.simulation.election_faults import FAULTS
 from tests.simulation.faults import FaultInjector
-from tests.simulation.knobs import KNOBS, SHARDING_KNOBS, randomize_knobs
+from tests.simulation.knobs import KNOBS, PACKING_KNOBS, SHARDING_KNOBS, is_packing_seed, randomize_knobs
 from tests.simulation.lease_workload import LeaseWorkload
 from tests.simulation.live_readers import LiveReader
 from tests.simulation.loop import VirtualLoop, context_of
 from tests.simulation.network import LinkConditions, Network
 from tests.simulation.node import NEXT_LEVEL, Node, NodeProcess
+from tests.simulation.packing_workload import PackingWorkload
 from tests.simulation.rejected_workload import RejectedWorkload
 from tests.simulation.sdk_workload import SdkWorkload
 from tests.simulation.state_workload import StateWorkload
@@ -97,6 +98,16 @@ class World:
         self.clients_enabled.set()
         self.forks: list[str] = []
         self.fork_offsets: dict[str, list[str]] = {}
+        self.pack_after_s: float | None = None
+
+    def configure_packing(self) -> None:
+        """Enable the packer and add its workload, if this seed packs."""
+        if is_packing_seed(self.seed):
+            random = Random(f"packing {self.seed}")
+            self.pack_after_s = random.choice((0.001, 0.2, 1.0))
+            for module, name, values in PACKING_KNOBS:
+                setattr(module, name, random.choice(values))
+            self.clients.append(PackingWorkload(self, 700, random))
 
     # --------------------------------------------------------------------------------------------------------- events
 
@@ -284,7 +295,7 @@ class World:
 @contextlib.contextmanager
 def simulated_environment() -> Iterator[VirtualLoop]:
     """Yield a virtual-time loop, and restore all knobs afterwards."""
-    saved = [(module, name, getattr(module, name)) for module, name, _ in (*KNOBS, *SHARDING_KNOBS)]
+    saved = [(module, name, getattr(module, name)) for module, name, _ in (*KNOBS, *SHARDING_KNOBS, *PACKING_KNOBS)]
     loop = VirtualLoop()
     try:
         yield loop
@@ -317,6 +328,7 @@ class SingleShardWorld(World):
         self.clients.append(SdkWorkload(self, 203, Random(random.getrandbits(62))))
         self.clients.append(LeaseWorkload(self, 204, Random(f"leases {seed}")))
         self.clients.append(RejectedWorkload(self, 205, Random(f"rejected {seed}")))
+        self.configure_packing()
         self.live_readers = [
             LiveReader(self, number, Random(random.getrandbits(62)), random.choice(PLAIN_PATHS + CLOSABLE_PATHS[:1]))
             for number in range(3)

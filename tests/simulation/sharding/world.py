@@ -54,4 +54,5 @@ class ShardedWorld(Deployment):
             RejectedWorkload(self, 500, Random(f"rejected {seed}")),
             LateWriteWorkload(self, 600, Random(f"late writes {seed}")),
         ]
+        self.configure_packing()
         self.live_readers = [LiveReader(self, number, new_random(), random.choice(PLAIN_PATHS)) for number in range(2)]
