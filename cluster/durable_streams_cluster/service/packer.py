@@ -188,5 +188,5 @@ class Packer:
         yield counter("packed_blocks", "Blocks that this node packed as the leader.", self._block_count)
         yield counter("packed_input_bytes", "Bytes of stream data that this node packed.", self._input_bytes)
         yield counter("packed_output_bytes", "Compressed size of the blocks that this node packed.", self._output_bytes)
-        work_help = f"Event loop time of the packer. A rate of {BUSY_SHARE} or more means that it has a backlog."
+        work_help = "Event loop time of the packer. A rate that stays above 0.05 means that it has a backlog."
         yield counter("packer_seconds", work_help, self._pacer.work_s)

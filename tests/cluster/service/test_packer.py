@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Generator
+from dataclasses import replace
 
 import pytest
 
@@ -13,6 +14,7 @@ from durable_streams_cluster.service.packer import BUSY_SHARE, Pacer, Packer
 from durable_streams_cluster.service.scan import StreamScanner
 from durable_streams_cluster.streams import blocks
 from durable_streams_cluster.telemetry.metrics import Metrics
+from tests.support import virtual_time_node
 from tests.support.metrics import scrape
 from tests.support.virtual_time_node import World, append, content, create, start_node, stream_exists
 
@@ -43,13 +45,14 @@ def test_parses_setting(text: str, seconds: int | None) -> None:
     assert Config.from_arguments({"pack-after": text}).pack_after_s == seconds
 
 
-async def test_node_packs_after_an_hour_by_default() -> None:
+async def test_node_packs_in_background_after_configured_age(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(virtual_time_node, "CONFIG", replace(virtual_time_node.CONFIG, pack_after_s=20))
     world = await start_node()
     await write(world, "chat")
     background = asyncio.create_task(world.services.background.run())
-    await asyncio.sleep(3_590)
+    await asyncio.sleep(19)
     assert count_packed(world, "chat") == 0
-    await asyncio.sleep(920)
+    await asyncio.sleep(8)
     background.cancel()
     assert await content(world, "chat") == 10 * BODY
     samples = scrape(world.metrics)
