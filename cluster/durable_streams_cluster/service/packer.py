@@ -28,7 +28,7 @@ CHECKS_PER_AGE = 4
 """A queued stream is checked this many times per ``pack-after``. A check can read almost a block's records in vain."""
 LOW_DISK_AGE_MS = 60_000
 """Upper limit on ``pack-after`` while free disk space is close to the reserve."""
-BUSY_SHARE = 0.06
+BUSY_SHARE = 0.08
 """The packer's share of the event loop's time while the node serves clients."""
 QUIET_S = 0.1
 """Time without appends and reads after which the packer runs at full speed."""
@@ -188,5 +188,5 @@ class Packer:
         yield counter("packed_blocks", "Blocks that this node packed as the leader.", self._block_count)
         yield counter("packed_input_bytes", "Bytes of stream data that this node packed.", self._input_bytes)
         yield counter("packed_output_bytes", "Compressed size of the blocks that this node packed.", self._output_bytes)
-        work_help = "Event loop time of the packer. A rate that stays above 0.05 means that it has a backlog."
+        work_help = "Event loop time of the packer. A rate that stays above 0.07 means that it has a backlog."
         yield counter("packer_seconds", work_help, self._pacer.work_s)

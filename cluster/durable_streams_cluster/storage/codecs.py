@@ -22,7 +22,7 @@ from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
-from durable_streams_cluster.streams.view import ForkIntent, ForkPin, GroupState, Record
+from durable_streams_cluster.streams.view import ForkIntent, ForkPin, GroupState, Record, TimedRecord
 
 FORMAT = 1
 _FORMAT_BYTE = bytes([FORMAT])
@@ -207,6 +207,14 @@ def record_times(value: bytes) -> tuple[int, int]:
         raise CorruptData(_UNKNOWN_RECORD_FORMAT)
     _, cluster_ms, wall_ms = _RECORD.unpack_from(value)
     return cluster_ms, wall_ms
+
+
+def decode_single_append(end: int, value: bytes) -> TimedRecord | None:
+    """Decode a record of one small append with its times, or return None. This is the fast path of packing."""
+    if len(value) < _RECORD.size or value[0] != _RECORD_FORMAT:
+        return None
+    _, cluster_ms, wall_ms = _RECORD.unpack_from(value)
+    return TimedRecord(Record(end, value[_RECORD.size :]), cluster_ms, wall_ms)
 
 
 def record_boundaries(end: int, value: bytes) -> tuple[int, tuple[int, ...]]:

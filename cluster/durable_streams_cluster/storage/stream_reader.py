@@ -297,7 +297,8 @@ class StreamReader:
         """Iterate over the stream's own records that end after byte ``position``, uncut and with their times."""
         for end, value in self._scan_from(ref, position):
             if isinstance(value, bytes):
-                yield TimedRecord(self._decode_record(ref, end, value), *codecs.record_times(value))
+                single = codecs.decode_single_append(end, value)
+                yield single or TimedRecord(self._decode_record(ref, end, value), *codecs.record_times(value))
             else:
                 yield from value.records_after(position)
 

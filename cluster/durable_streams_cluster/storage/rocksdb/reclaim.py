@@ -21,6 +21,8 @@ from durable_streams_cluster.common.limits import MIB
 FLUSH_THRESHOLD_BYTES: Final = 64 * MIB
 """Flush immediately if the memtable holds deletions of this many bytes, and otherwise after ``FLUSH_DELAY_MS``."""
 FLUSH_DELAY_MS: Final = 20_000
+FLUSH_THRESHOLD_RANGES: Final = 2_000
+"""Also flush at this many ranges. The first read after a range deletion sorts all in the memtable, at 0.7 µs each."""
 URGENT_FLUSH_BYTES: Final = MIB
 URGENT_FLUSH_DELAY_MS: Final = 1_000
 """On a nearly full disk, the delay before flushing deletions of at least ``URGENT_FLUSH_BYTES``.
@@ -223,6 +225,8 @@ class ReclaimQueue:
         """Return whether the deletions in the active memtable justify an early flush."""
         if not self._unflushed:
             return False
+        if len(self._unflushed) >= FLUSH_THRESHOLD_RANGES:
+            return True
         delay_ms = FLUSH_DELAY_MS
         if self.is_urgent:
             delay_ms = URGENT_FLUSH_DELAY_MS if self._unflushed_bytes >= URGENT_FLUSH_BYTES else ACTIVE_INTERVAL_MS

@@ -12,6 +12,7 @@ from durable_streams_cluster.storage.rocksdb.reclaim import (
     ACTIVE_INTERVAL_MS,
     FLUSH_DELAY_MS,
     FLUSH_THRESHOLD_BYTES,
+    FLUSH_THRESHOLD_RANGES,
     IDLE_INTERVAL_MS,
     MAX_PENDING_RANGES,
     MAX_UPDATES_PER_WRITE,
@@ -115,6 +116,14 @@ def test_large_deletion_triggers_immediate_flush() -> None:
     queue.on_write([DeletedRange(b"a", b"b", FLUSH_THRESHOLD_BYTES - 1)], [], 0)
     assert not queue.needs_flush(1)
     queue.on_write([DeletedRange(b"b", b"c", 1)], [], 0)
+    assert queue.needs_flush(1)
+
+
+def test_many_small_deletions_trigger_immediate_flush() -> None:
+    queue = ReclaimQueue([], 0)
+    for number in range(FLUSH_THRESHOLD_RANGES):
+        assert not queue.needs_flush(1)
+        queue.on_write([DeletedRange(b"%04d" % number, b"%04dx" % number, 1)], [], 0)
     assert queue.needs_flush(1)
 
 
