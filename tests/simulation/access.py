@@ -11,7 +11,15 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.handlers import StreamRequest
 from durable_streams_cluster.server.core import NodeCore
-from durable_streams_cluster.streams.commands import Append, Create, Delete, RenewLease, ReplaceMetadata, WriteCommand
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Create,
+    Delete,
+    RenewLease,
+    ReplaceMetadata,
+    Trim,
+    WriteCommand,
+)
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 CLIENT_TOKEN, READER_TOKEN, GATEWAY_TOKEN = "client", "reader", "gateway"
@@ -31,6 +39,7 @@ _REQUEST_TYPES = {
     Delete: pb.DeleteRequest,
     RenewLease: pb.RenewLeaseRequest,
     ReplaceMetadata: pb.ReplaceMetadataRequest,
+    Trim: pb.TrimRequest,
 }
 
 
