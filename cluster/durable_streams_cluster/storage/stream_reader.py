@@ -344,17 +344,26 @@ class StreamReader:
         if not codecs.is_chunked_record(value):
             return codecs.decode_record(end, value)
         start, boundaries = codecs.record_boundaries(end, value)
-        return ChunkedRecord(start, end, boundaries, partial(self._read_chunks, ref, start, end))
+        return ChunkedRecord(start, end, boundaries, partial(self._read_chunks, ref, value, start, end))
 
-    def _read_chunks(self, ref: StreamRef, start: int, end: int, low: int, high: int) -> bytes:
+    def _read_chunks(self, ref: StreamRef, header: bytes, start: int, end: int, low: int, high: int) -> bytes:
         """Return the bytes between the positions ``low`` and ``high`` of the record from ``start`` to ``end``."""
         key, chunk_bytes = keys.record(ref.slot, self.epoch, ref.id, end), codecs.chunk_bytes(end - start)
+        if self._kv.get(_DATA, key) != header:
+            return self._read_remainder(ref, low, high)
         parts = []
         for index in range((low - start) // chunk_bytes, (high - 1 - start) // chunk_bytes + 1):
             position = start + index * chunk_bytes
             chunk = codecs.decode_chunk(self._kv.get(_DATA, keys.chunk(key, index)), min(chunk_bytes, end - position))
             parts.append(chunk[max(0, low - position) : high - position])
         return b"".join(parts)
+
+    def _read_remainder(self, ref: StreamRef, low: int, high: int) -> bytes:
+        """Return a part of a chunked record that ``DropRecords`` has cut since the caller found it."""
+        record = next(self.records_after(ref, low, whole=True), None)
+        if record is None or low < record.start or record.end < high:
+            raise CorruptData(f"the chunked record at position {low} of stream {ref.id} is missing")
+        return record.between(low, high).load().body
 
     def records_before(self, ref: StreamRef, position: int) -> Iterator[StoredRecord]:
         """Iterate backwards over the stream's own records, from the first that ends at or after byte ``position``.

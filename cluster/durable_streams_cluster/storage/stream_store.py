@@ -10,9 +10,11 @@ later.
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice, pairwise
+from math import ceil
 
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.limits import KIB, MIB, RECORD_CHUNK_BYTES
 from durable_streams_cluster.raft import Membership
 from durable_streams_cluster.storage import codecs, keys
@@ -54,6 +56,7 @@ from durable_streams_cluster.streams.view import (
     QueueUnpin,
     Record,
     StoredRecord,
+    TimedRecord,
     Write,
 )
 
@@ -92,6 +95,8 @@ class StreamStore:
         self._final_messages: dict[tuple[StreamRef, str], bytes] = {}
         """The staged leases by stream and producer ID. Dropped ones are absent, because nothing reads them."""
         self._records: dict[StreamRef, list[Record]] = {}
+        self._record_writes: list[PutRecord] = []
+        """The staged records and remainders in order, including those that were cut or deleted later in the batch."""
         self._blocks: dict[StreamRef, list[PutBlock]] = {}
         """The staged blocks in order, including those that were cut or deleted later in the batch."""
         self._usages: dict[str, OwnerUsage] = {}
@@ -193,13 +198,8 @@ class StreamStore:
         for write in writes:
             # Fast path for the writes of an append: a type check is much faster than pattern matching.
             if type(write) is PutRecord:
-                ref, record = write.ref, write.record
-                self._records.setdefault(ref, []).append(record)
-                key = keys.record(ref.slot, self._epoch, ref.id, record.end)
-                if len(record.body) <= RECORD_CHUNK_BYTES // 2:
-                    batch.put(_DATA, key, codecs.encode_record(write.at, write.wall_ms, record))
-                else:
-                    _put_chunked_record(batch, key, write)
+                self._records.setdefault(write.ref, []).append(write.record)
+                self._put_record(batch, write)
             elif type(write) is PutMeta:
                 owner = write.meta.owner
                 if owner is not None and write.added_bytes is not None:
@@ -321,6 +321,7 @@ class StreamStore:
             for staged in (self._paths, self._metas, self._user_metadata, self._producers, self._usages):
                 staged.clear()
             self._records = {}
+            self._record_writes = []
             self._blocks.clear()
             if self._final_messages:
                 if committed.on_lease_stored is not None:
@@ -371,6 +372,38 @@ class StreamStore:
             if low < high:
                 self._put_block(batch, PutBlock(ref, low, high, encode_block(block.between(low, high))))
 
+    def _put_record(self, batch: WriteBatch, write: PutRecord) -> None:
+        ref, record = write.ref, write.record
+        self._record_writes.append(write)
+        key = keys.record(ref.slot, self._epoch, ref.id, record.end)
+        if len(record.body) <= RECORD_CHUNK_BYTES // 2:
+            batch.put(_DATA, key, codecs.encode_record(write.at, write.wall_ms, record))
+        else:
+            _put_chunked_record(batch, key, write)
+
+    def _find_record(self, ref: StreamRef, position: int) -> TimedRecord:
+        """Return the current record that holds the byte at ``position``, which must not have been deleted."""
+        for staged in reversed(self._record_writes if ref in self._records else ()):
+            if staged.ref == ref and staged.record.start <= position < staged.record.end:
+                return TimedRecord(staged.record, staged.at, staged.wall_ms)
+        for stored in self.committed.timed_records(ref, position):
+            return stored
+        raise CorruptData(f"the record at position {position} of stream {ref.id} is missing")
+
+    def _drop_unpacked(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
+        """Like ``_drop_packed``, but for data that is stored as records."""
+        first, last = self._find_record(ref, after), self._find_record(ref, upto - 1)
+        self._delete_records(batch, ref, after, upto)
+        if upto < last.record.end and last.record.size > RECORD_CHUNK_BYTES // 2:
+            # The remainder has the same key, but may have fewer chunks.
+            key = keys.record(ref.slot, self._epoch, ref.id, last.record.end)
+            for index in range(ceil(last.record.size / RECORD_CHUNK_BYTES)):
+                batch.delete(_DATA, keys.chunk(key, index))
+        for (record, *times), low, high in ((first, first.record.start, after), (last, upto, last.record.end)):
+            if low < high:
+                self._records.setdefault(ref, [])  # The batch now has a record of the stream, but no new append.
+                self._put_record(batch, PutRecord(ref, record.between(low, high).load(), *times))
+
     def _delete_records(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
         start, end = keys.record_range(ref.slot, self._epoch, ref.id, after=after, upto=upto)
         _delete_range(self._kv, batch, start, end, upto - after, has_staged_records=ref in self._records)
@@ -380,10 +413,11 @@ class StreamStore:
             if is_packed:
                 self._drop_packed(batch, ref, low, high)
             else:
-                self._delete_records(batch, ref, low, high)
+                self._drop_unpacked(batch, ref, low, high)
         staged = self._records.get(ref)
         if staged is not None:
-            self._records[ref] = [record for record in staged if not after < record.end <= upto]
+            self._records[ref] = [record.between(0, after) for record in staged if record.start < after]
+            self._records[ref] += [record.between(upto, record.end) for record in staged if upto < record.end]
 
 
 def _put_chunked_record(batch: WriteBatch, key: bytes, write: PutRecord) -> None:

@@ -36,8 +36,8 @@ class ResolvedFork(msgspec.Struct, frozen=True, array_like=True):
     """ID of the source. Its path may belong to a different stream by the time the command is applied."""
     position: int
     """The fork point in bytes, or an error value such as ``forks.PAST_END``."""
-    record_end: int = 0
-    """End position in bytes of the record that contains the last inherited byte. The source must keep that record."""
+    pinned_upto: int = 0
+    """The byte position up to which the source must keep its data: the fork point, or the end of a large append."""
 
 
 class Producer(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -9,7 +9,7 @@ from collections.abc import Generator, Mapping
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
+from durable_streams_cluster.common.limits import KIB, MAX_FORK_DEPTH
 from durable_streams_cluster.streams import compaction, intents, json_mode, leases, read, retention
 from durable_streams_cluster.streams.commands import Create, Fork, Pin, ResolvedFork, Unpin
 from durable_streams_cluster.streams.metadata import (
@@ -56,6 +56,8 @@ MAX_SCAN_STEPS = 500_000
 That is up to half a second. It is enough to reach every event in a 16 MiB append, because an event of a hundred bytes
 takes three steps.
 """
+MAX_CUT_APPEND_BYTES = 256 * KIB
+"""A fork inside a larger append retains all of it. Otherwise, deleting each fork could make replicas rewrite 16 MiB."""
 MAX_CACHED_SCANS = 64
 """Number of appends in a ``ScanCache``. Each has at most 250 marks, or about 35 kB."""
 
@@ -120,19 +122,16 @@ def find_fork_point(
     if not read.is_boundary(view, ref, source, start):
         return ResolvedFork(ref.id, NOT_A_BOUNDARY)
     if not sub_offset:
-        may_share_record = max(source.own_start, source.head) < start < source.tail
-        end = next(view.records_after(ref, start - 1, whole=True)).end if may_share_record else start
-        return ResolvedFork(ref.id, start, end)
+        return ResolvedFork(ref.id, start, start)
     record = next(read.records(view, ref, source, start))
-    # ``record`` may be several packed records, of which the fork retains only the first.
-    end = next(view.records_after(ref, start, whole=True)).end if start >= source.own_start else start
     # Search only the next append, not the others that share its record.
     append = truncate_record(record, 0)
     if source.is_json:
         size = yield from _find_message_end(append.load().body, sub_offset, scans.marks(ref, start))
     else:
         size = sub_offset if sub_offset <= append.size else PAST_END
-    return ResolvedFork(ref.id, size) if size < 0 else ResolvedFork(ref.id, start + size, end)
+    pinned_upto = append.end if append.size > MAX_CUT_APPEND_BYTES else start + size
+    return ResolvedFork(ref.id, size) if size < 0 else ResolvedFork(ref.id, start + size, pinned_upto)
 
 
 def check_fork_point(
@@ -215,8 +214,7 @@ def attach_fork(
 
 
 def _build_parent(ref: StreamRef, source: StreamMeta, point: ResolvedFork) -> ForkParent:
-    # The append at the fork point may share a record with later appends. Keep the whole record.
-    pinned_upto = point.record_end if point.position > max(source.own_start, source.head) else 0
+    pinned_upto = point.pinned_upto if point.position > max(source.own_start, source.head) else 0
     # This includes trimmed records that older forks keep, because they stay for as long as the new fork does.
     lineage, retained_bytes = (hash_path(source.path),), source.stored_bytes_upto(pinned_upto)
     if source.parent is None:
@@ -268,6 +266,7 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[D
     decrement_count = PutGroup(view.group_state().count_stream(meta.path, -1))
     if meta.forks > 0:
         soft_deleted = replace(meta, deleted=True, expiry_due=None, user_metadata_bytes=0, producer_bytes=0, leases=())
+        anonymized = replace(soft_deleted, owner=None, closing_batch=None, stream_seq=None)
         drop_user_metadata = [PutUserMetadata(ref, None)] if meta.user_metadata_bytes else []
         drop_producers = [DropProducers(ref)] if meta.producer_bytes else []
         return Deleted(soft=True), [
@@ -276,7 +275,8 @@ def delete_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> tuple[D
             *drop_user_metadata,
             *drop_producers,
             *leases.drop_all(ref, meta),
-            *retention.put_meta_and_free(ref, soft_deleted),
+            PutMeta(ref, soft_deleted),  # The store needs the owner to release its usage.
+            *retention.put_meta_and_free(ref, anonymized),
         ]
     writes = [decrement_count, *leases.drop_all(ref, meta), *_drop(ref, meta)]
     if meta.parent is None:

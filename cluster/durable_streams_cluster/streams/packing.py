@@ -25,7 +25,7 @@ _SLICE_RECORDS = 250
 
 def pack_start(meta: StreamMeta) -> int:
     """Return the byte position at which packing continues. All later data is stored as records."""
-    # This is not the head: a fork may still read the first part of a record that straddles the head.
+    # This is not the head: a fork may still read the data before it.
     return max(meta.packed_upto, meta.freed, meta.own_start, meta.gaps[-1].upto if meta.gaps else 0)
 
 

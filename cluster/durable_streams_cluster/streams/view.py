@@ -391,10 +391,9 @@ class PutBlock(msgspec.Struct, frozen=True):
 
 
 class DropRecords(msgspec.Struct, frozen=True):
-    """Delete the stream's own records whose end position in bytes is in ``(after, upto]``.
+    """Delete exactly the stream's own data between the byte positions ``after`` and ``upto``.
 
-    A record that extends past ``upto`` is kept intact until a later range includes its end. Packed data is
-    cut exactly at both positions.
+    The store rewrites a record or block that straddles either position, so that no deleted byte stays in a live key.
     """
 
     ref: StreamRef

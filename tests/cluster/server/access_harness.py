@@ -28,6 +28,7 @@ from durable_streams_cluster.http_api.app import HttpApp
 from durable_streams_cluster.server.gateway import Gateway
 from durable_streams_cluster.server.node import open_node
 from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -82,7 +83,10 @@ class Deployment:
         node: Addresses,
         gateway: Addresses,
         upstream_url: str,
+        *,
+        store: Kv,
     ) -> None:
+        self.store = store
         self.authenticator = authenticator
         self.apps = apps
         self.upstream_url = upstream_url
@@ -98,9 +102,9 @@ class Deployment:
     def set_policy(self, text: str) -> None:
         self.authenticator.set_policy(parse(text))
 
-    def new_tenant(self, server: str) -> "Tenant":
+    def new_tenant(self, server: str, prefix: str = "t") -> "Tenant":
         endpoint = Endpoint(self.urls[server], self.http, self.channels[server], self.upstream_url)
-        return Tenant(endpoint, f"t{next(self._tenant_ids)}")
+        return Tenant(endpoint, f"{prefix}{next(self._tenant_ids)}")
 
     async def rate_limiter(self, tenant: "Tenant") -> RateLimiter:
         limiter = (await self.authenticator.authenticate(Credentials(tenant.token))).rate_limiter
@@ -251,7 +255,7 @@ async def running_deployment(directory: Path) -> AsyncIterator[Deployment]:
         assert security.authenticator is not None
         assert node._services is not None
         apps = {"node": node._services.app, "gateway": gateway.app}
-        deployment = Deployment(security.authenticator, apps, ready[0], ready[1], upstream_url)
+        deployment = Deployment(security.authenticator, apps, ready[0], ready[1], upstream_url, store=node._store)
         stack.push_async_callback(deployment.http.aclose)
         for channel in deployment.channels.values():
             stack.push_async_callback(channel.close)

@@ -30,6 +30,7 @@ from durable_streams_cluster.http_api.requests import decode_read
 from durable_streams_cluster.service import inherited, local, segment_server
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.segment_server import Answer, Query, ReadRecords, SegmentServer
+from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams import read, retention, seek
 from durable_streams_cluster.streams.commands import Append, Compact, CompactedRecord, Delete, Fork, Trim
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
@@ -178,7 +179,8 @@ class History:
         positions = {*end_positions(whole), *(rng.randint(0, meta.tail + 1) for _ in range(4))}
         offsets = [meta.offset_at(position) for position in sorted(positions) if meta.generations]
         starts: list[ReadStart] = [START, OffsetSentinel.NOW, *offsets, *map(Since, self.times_ms)]
-        starts += map(BytePosition, sorted(positions))
+        # A position in a compacted prefix on another shard is rounded up to the end of the prefix.
+        starts += [BytePosition(position) for position in sorted(positions) if position >= whole.compacted_upto]
         starts += [Tail(rng.randint(0, 12), before) for before in (None, None, None, *offsets)]
         for at in starts:
             max_bytes, limit = rng.choice([None, None, 1, 10, 30]), rng.choice([None, None, 1, 4])
@@ -465,3 +467,23 @@ async def test_inherited_data_ages_from_creation_of_fork() -> None:
         deployment.cut(0)
         await asyncio.sleep(30)
         assert (await read_page(streams, path)).content == b"c"
+
+
+async def test_trimmed_data_leaves_all_shards_with_its_last_fork() -> None:
+    async with running_shards(2) as deployment:
+
+        def stored() -> bytes:
+            scans = (deployment.shards[shard].world.kv.scan(ColumnFamily.DATA, b"", b"\xff") for shard in range(2))
+            return b"".join(key + value for scan in scans for key, value in scan)
+
+        source, fork = await build_chain(deployment, (0, [b"inherited"]), (1, []))
+        streams = deployment.shards[0].local
+        await streams.submit(append(source, b"private"))
+        tail = lookup(deployment, source)[1].tail_offset
+        assert await streams.submit(Trim(source, None, tail.position, tail.generation)) == Trimmed(tail)
+        assert b"private" not in stored()
+        assert (await read_page(deployment.shards[1].local, fork)).content == b"inherited"
+        await deployment.shards[1].local.submit(Delete(fork))
+        assert b"inherited" not in stored()
+        await streams.submit(Delete(source))
+        assert b"chain/" not in stored()

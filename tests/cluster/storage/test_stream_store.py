@@ -224,7 +224,8 @@ def test_history_and_trim_of_multi_append_record() -> None:
     harness.stage(DropRecords(REF, 0, 6))
     harness.commit(3)
     assert list(reader.records_after(REF, 6)) == [Record(8, b"ef"), Record(9, b"g")]
-    assert next(reader.records_after(REF, 0)).appends == [b"abc", b"d", b"ef"], "kept until its end is trimmed"
+    assert next(reader.records_after(REF, 0)).appends == [b"ef"]
+    assert reader.end_and_time(REF, 6) == (8, 7)
     harness.stage(DropRecords(REF, 6, 8))
     harness.commit(4)
     assert list(reader.records_after(REF, 0)) == [Record(9, b"g")]
@@ -258,12 +259,22 @@ def test_chunked_records_read_like_others() -> None:
 def test_chunks_are_dropped_with_their_record() -> None:
     harness, records = harness_with_chunked_records()
     dropped = next(harness.store.committed.records_after(REF, 0))
-    harness.stage(DropRecords(REF, 0, records[1].end - 1))
+    harness.stage(DropRecords(REF, 0, records[0].end))
     harness.commit(2)
     assert [record.load() for record in harness.store.committed.records_after(REF, 0)] == records[1:]
     assert {keys.record_end(key) for key in harness.data_keys() if key[:1] == b"S"} == {r.end for r in records[1:]}
     with pytest.raises(CorruptData, match="chunk"):
         dropped.load()
+
+
+@pytest.mark.parametrize("size", [1, RECORD_CHUNK_BYTES + 1])
+def test_paused_readers_load_remainders_of_cut_record(size: int) -> None:
+    harness, (record, *_) = harness_with_chunked_records()
+    found = next(harness.store.committed.records_after(REF, 0))
+    harness.stage(DropRecords(REF, size, record.end - size))
+    harness.commit(2)
+    for low, high in ((0, size), (record.end - size, record.end)):
+        assert found.between(low, high).load() == record.between(low, high)
 
 
 def test_record_scan_ignores_later_writes() -> None:

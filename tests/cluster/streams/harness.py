@@ -161,7 +161,7 @@ class Machine:
             # A view may still show the producers of a deleted stream, whose ID is never reused.
             "producers": {key: view.producer(*key) for key in self.producers if (m := metas[key[0]]) and not m.deleted},
             "content": {
-                ref: [(r.end, r.body) for r in reading.records(view, ref, meta, meta.head)]
+                ref: [(r.end, r.load().body) for r in reading.records(view, ref, meta, meta.head)]
                 for ref in content_of
                 if (meta := metas[ref]) is not None and not meta.deleted
             },

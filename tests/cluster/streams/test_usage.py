@@ -40,10 +40,10 @@ def test_rejects_fork_whose_inherited_data_exceeds_quota() -> None:
     assert (machine.store.usage("owner"), machine.store.usage("f")) == (ZERO_USAGE, OwnerUsage(1, 111))
 
 
-def test_charges_fork_for_whole_append_that_it_splits() -> None:
+def test_charges_fork_for_its_part_of_append_that_it_splits() -> None:
     machine = with_source()
     machine.apply(fork("f", at=Offset(1, 11), sub_offset=1))
-    assert machine.store.usage("f").stored_bytes == 111
+    assert machine.store.usage("f").stored_bytes == 12
 
 
 @pytest.mark.parametrize("step_length", [1, None], ids=["committed", "staged"])
