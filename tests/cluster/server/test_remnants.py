@@ -43,7 +43,7 @@ async def test_features_leave_no_markers_in_live_keys(tmp_path: Path) -> None:
         for url in (table.SUBSCRIPTION, "/v1/stream/{t}/json"):
             assert await tenant.http(f"DELETE {url}") == OK
 
-        # The claim on the request's name belongs to the tenant until it expires (docs/operations/erasure.md).
+        # The claim on the request's name belongs to the tenant until it expires.
         usage_row, claim = find(b"marker-")
         assert usage_row.startswith(b"A")
         assert b"__ds/proxy/names/" in claim
