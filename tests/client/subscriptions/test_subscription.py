@@ -167,7 +167,8 @@ async def test_run_processes_streams_concurrently(target: str) -> None:
         assert not (await client.subscription(name).read()).pending
 
 
-async def test_dead_letters_and_replays_only_the_poison_message(target: str) -> None:
+async def test_dead_letters_and_replays_only_the_poison_message(target: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("CRITICAL")  # pytest-xdist crashes on a captured log that contains the lone surrogate below.
     async with client_and_name(target) as (client, name):
         subscription, seen = client.subscription(name), list[bytes]()
         await subscription.create(f"{name}/**")
