@@ -13,7 +13,7 @@ import pytest
 from durable_streams_client.cli import main as command
 from durable_streams_cluster.storage.identity import IdentityFile
 from tests.support.cluster_process import LocalCluster, running_cluster
-from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Server
+from tests.support.server_process import LOOPBACK, READY_TIMEOUT_S, Server, wait_until
 
 TEXT = {"Content-Type": "text/plain"}
 WORDS = [f"word {number}; " for number in range(40)]
@@ -172,6 +172,8 @@ def assert_no_node_serves(servers: dict[str, Server]) -> None:
             assert message.count("Next step: ") == 1, "the advice for a standalone node would harm a cluster member"
             process = servers[name].process
             assert process is not None
+            # The node answers readiness probes before it starts its peer listener.
+            wait_until(lambda process=process: "requesting to rejoin" in process.stderr, f"{name} never asked to join")
             assert "store is corrupt and needs repair error=" in process.stderr
             assert "preserve this directory" not in process.stderr
             assert f"seeds={LOOPBACK}:{servers['n1'].ports['peer']}" in process.stderr
