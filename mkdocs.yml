@@ -109,6 +109,7 @@ nav:
       - operations/monitoring.md
       - operations/postgres.md
       - operations/backup.md
+      - operations/erasure.md
       - operations/upgrade.md
       - operations/runbook.md
       - operations/disaster-recovery.md

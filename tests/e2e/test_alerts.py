@@ -55,6 +55,8 @@ def healthy_series() -> list[dict[str, str]]:
     for pod in PODS:
         rows += [
             series("raft_has_leader", constant(1), pod=pod),
+            series("erasure_age_seconds", constant(310_000), pod=pod),
+            series("erasure_deadline_seconds", constant(604_800), pod=pod),
             series("raft_is_voter", constant(1), pod=pod),
             series("raft_is_leader", constant(int(pod == "s-0")), pod=pod),
             series("raft_voters", constant(3), pod=pod),
@@ -134,6 +136,7 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
         series("certificate_expiry_timestamp_seconds", constant(13 * 86400), pod="s-1", listener="clients")
     ),
     "DurableStreamsBackupMissing": faulty_series(last_backup_series(-3 * 86400)),
+    "DurableStreamsErasureOverdue": faulty_series(series("erasure_age_seconds", constant(550_000), pod="s-1")),
     "DurableStreamsInMemoryMode": faulty_series(series("storage_durable", constant(0), pod="s-1")),
     "DurableStreamsSubscriptionFailing": faulty_series(
         series("subscriptions", constant(1), pod="s-1", state="failing")

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import grpc
 
 from durable_streams_client.admin.backup.coordinator import CheckpointCoordinator
+from durable_streams_client.admin.purge import PurgeProgress, describe_progress
 from durable_streams_client.errors import AdminError
 from durable_streams_client.transport.advice import find_advice
 from durable_streams_client.transport.grpc.codec import was_not_sent
@@ -28,6 +29,8 @@ from durable_streams_proto.v1.admin_pb2 import (
     DiagnoseRequest,
     HoldRequest,
     OwnerUsage,
+    PurgeRequest,
+    PurgeResponse,
     ReleaseHoldRequest,
     StatusRequest,
     StatusResponse,
@@ -57,6 +60,10 @@ HOLD_TIMEOUT_S = 12.0
 """The timeout for holding or releasing a shard. The node itself waits up to eight seconds for the shard."""
 CHUNK_TIMEOUT_S = 120.0
 """The timeout for each checkpoint chunk. A node that is silent for this long has lost its disk or is down."""
+PURGE_POLL_S = 1.0
+"""The interval between status requests during a purge."""
+PURGE_FAILED_POLLS = 3
+"""The number of consecutive status requests that must show only failed members, so that an election fails no purge."""
 USAGE_PAGE_SIZE = 1000
 """The number of owners in a full page of the Usage RPC."""
 
@@ -221,6 +228,45 @@ class Admin:
             owners += page
             if len(page) < USAGE_PAGE_SIZE:
                 return sorted(owners, key=lambda entry: (-entry.stored_bytes, -entry.streams, entry.owner))
+
+    async def purge(self, on_progress: Callable[[PurgeProgress], object] = lambda _: None) -> list[str]:
+        """Erase all deleted, expired and trimmed data from the files of every member of every shard.
+
+        The call waits until the members have finished, which can take as long as rewriting their stores. The client's
+        timeout applies only to each request. Cancelling the call does not stop the members.
+
+        Args:
+            on_progress: Called whenever the progress of a member changes.
+
+        Returns:
+            The names of the members.
+
+        Raises:
+            AdminError: No target responded, or some members are unreachable or have no leader. In the latter case, the
+                message names them, and all other members have finished.
+        """
+
+        async def request(_target: str, channel: grpc.aio.Channel) -> PurgeResponse:
+            return await AdminStub(channel).Purge(PurgeRequest(), metadata=self._metadata())
+
+        async with AsyncExitStack() as stack:
+            purge = await self._try_targets(stack, self._targets, request, self._timeout_s)
+        members, failed_polls = list[PurgeProgress](), 0
+        while failed_polls < PURGE_FAILED_POLLS:
+            await asyncio.sleep(PURGE_POLL_S)
+            previous, members = members, list(describe_progress(purge, await self.status()))
+            for progress in members:
+                if progress not in previous:
+                    on_progress(progress)
+            states = {progress.state for progress in members}
+            if states == {"done"}:
+                return [progress.member for progress in members]
+            failed_polls = 0 if "running" in states else failed_polls + 1
+        failures = "; ".join(f"{member}: {detail}" for member, state, detail in members if state == "failed")
+        raise AdminError(
+            f"the purge is incomplete on {failures}. Next step: bring these members back, or remove them and delete "
+            "their data directories; then purge again"
+        )
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[Checkpoints]:

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from durable_streams_client.admin.client import Admin
+from durable_streams_client.admin.purge import PurgeProgress
 from durable_streams_client.cli import admin_output, argtypes, backup, common
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
@@ -52,6 +53,12 @@ Show the number of streams and stored bytes per owner, largest first. Only strea
 auth-file have an owner. The limits in that file (streams, stored-bytes) apply to these numbers. If the file has a
 [tenants] table, streams under tenants/NAME/ have the owner "tenant NAME".
 """
+_PURGE = """\
+Erase all deleted, expired and trimmed data from the files of every member of every shard now, instead of within
+erase-within. Each member may rewrite its whole store. The command prints progress to standard error and waits for the
+members; --timeout applies only to each request. If a member is unreachable, the command names it and exits with 1.
+Existing backups, and data that a fork still inherits, are not erased.
+"""
 _PROMOTE = "Promote a learner that has caught up to voter. This is automatic unless it was added with --learner."
 _REMOVE = """\
 Remove a member permanently. Stop its process afterwards. Its data directory cannot rejoin, but the node can join again
@@ -87,6 +94,7 @@ def configure(parser: CommandParser) -> None:
     add_shard_action("status", "show the status of the cluster and its members", _STATUS, "show only this shard")
     add_shard_action("members", "list the members", _MEMBERS, "list only the members of this shard")
     add_action("usage", "show storage use per owner", _USAGE)
+    add_action("purge", "erase deleted data from all disks now", _PURGE)
     add = add_shard_action("add", "add a member", _ADD)
     add.add_argument(
         "member", metavar="NODE=HOST:PEERPORT", type=_parse_member, help="the node's name and peer address"
@@ -185,6 +193,9 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
         case "usage":
             owners = await admin.usage()
             return admin_output.usage_json(owners) if as_json else admin_output.usage_text(owners)
+        case "purge":
+            names = await admin.purge(_print_purge_progress)
+            return (json.dumps({"purged": names}) if as_json else printable(f"purged {', '.join(names)}")) + "\n"
         case "transfer":
             return await _transfer(admin, options.node, options.shard, as_json=as_json)
         case "doctor":
@@ -206,6 +217,10 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
         if as_json
         else f"{printable(result.message) or _describe_member(node, options.shard, result)}\n"
     )
+
+
+def _print_purge_progress(progress: PurgeProgress) -> None:
+    sys.stderr.write(printable(f"{progress.member}: {progress.detail or progress.state}") + "\n")
 
 
 async def _status(admin: Admin, shard: int | None, *, as_json: bool) -> str:

@@ -8,6 +8,7 @@ Modules:
     traffic: Samples of the traffic counters, which are part of the status.
     checkpoint: Streams a store checkpoint for a backup.
     holds: Forwards the holds of a backup to the shards.
+    erasure: Removes deleted data from the files, periodically and on request.
     restore: Builds a data directory from a backup.
     offline: Inspects and recovers the data directories of stopped nodes.
 

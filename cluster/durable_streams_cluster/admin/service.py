@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService, ReadFn, SendFn
+from durable_streams_cluster.admin.erasure import PurgeRequester
 from durable_streams_cluster.admin.holds import HoldForwarder
 from durable_streams_cluster.admin.shards import ShardAdmin
 from durable_streams_cluster.admin.usage import UsageLister
@@ -18,6 +19,8 @@ from durable_streams_cluster.transport.rpc_codec import members_from_wire, reque
 from durable_streams_proto.v1.admin_pb2 import (
     HoldRequest,
     HoldResponse,
+    PurgeRequest,
+    PurgeResponse,
     ReleaseHoldRequest,
     ReleaseHoldResponse,
     StatusResponse,
@@ -34,6 +37,7 @@ class AdminBackend:
     shards: ShardAdmin
     usage: UsageLister
     holds: HoldForwarder
+    purges: PurgeRequester
     checkpoints: CheckpointService | None
     """None if the node does not support backups."""
 
@@ -99,6 +103,10 @@ class AdminService:
     async def release(self, request: ReleaseHoldRequest) -> ReleaseHoldResponse:
         """End the hold of a shard."""
         return await self._joined.holds.release(request)
+
+    async def purge(self, request: PurgeRequest) -> PurgeResponse:
+        """Request a purge on every shard."""
+        return await self._joined.purges.purge(request)
 
     async def diagnose(self) -> Mapping[str, str]:
         """Return the files of a diagnostics bundle, by name."""

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from durable_streams_cluster.admin.erasure import Eraser
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.driver.driver import Driver
@@ -15,7 +16,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.interface import PeerRpc
 from durable_streams_cluster.transport.rpc_codec import members_to_wire
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
-from durable_streams_proto.v1.peer_pb2 import FollowerProgress, NodeStatusResponse, Traffic
+from durable_streams_proto.v1.peer_pb2 import ErasureStatus, FollowerProgress, NodeStatusResponse, Traffic
 
 READ_BARRIER_TIMEOUT_S = 1.0
 """Timeout of the read barrier before a status report. If it expires, the reported membership may be stale."""
@@ -77,13 +78,15 @@ class StatusReporter:
         traffic: Callable[[], Traffic],
         rpc: PeerRpc | None,
         relocation: Relocation | None = None,
+        eraser: Eraser | None = None,
     ) -> None:
-        """Initialize the reporter. ``rpc`` is None on a node that cannot have peers."""
+        """Initialize the reporter. ``rpc`` is None on a node that cannot have peers, and ``eraser`` in memory."""
         self._stored_identity = stored_identity
         self._driver = driver
         self._readiness = readiness
         self._traffic = traffic
         self._rpc = rpc
+        self._eraser = eraser
         self._relocation = relocation or Relocation()
         self._rounds = SharedRounds(partial(self._collect, members_only=False))
 
@@ -96,6 +99,7 @@ class StatusReporter:
         """Return this node's status without contacting other nodes."""
         status, readiness = self._driver.status(), self._readiness()
         followers = status.followers if status.role is Role.LEADER else {}
+        state = self._driver.group.view.group_state()
         return NodeStatusResponse(
             node=self._stored_identity.node,
             instance_id=self._stored_identity.instance_id,
@@ -113,7 +117,8 @@ class StatusReporter:
             draining=readiness.draining,
             append_rejection=self._driver.admission.probe(),
             traffic=self._traffic(),
-            streams=self._driver.replica.store.committed.group_state().streams,
+            streams=state.streams,
+            erasure=self._eraser.status() if self._eraser else ErasureStatus(completed_purge=state.last_purge),
             followers=[FollowerProgress(node=node, match_index=progress.match) for node, progress in followers.items()],
         )
 

@@ -101,6 +101,7 @@ _RESERVE = ValueType("SIZE", lambda text: 0 if text == "auto" else parse_size(te
 _POLICIES = ValueType("PREFIX RULE=VALUE...,...", parse_policies, "rules")
 _THRESHOLD = ValueType("SIZE", _parse_compaction_threshold, "size")
 _PACK_AFTER = ValueType("TIME", lambda text: None if text == "off" else parse_duration(text, 365), "duration")
+_DEADLINE = ValueType("TIME", lambda text: parse_duration(text, max_days=365), "duration")
 _WEBHOOKS = ValueType("PATTERN,...", _parse_webhooks, "list")
 
 
@@ -186,6 +187,13 @@ class Config(ServerConfig):
         "",
         "stream policies by path prefix: ttl, max-bytes, retain-bytes, retain-age, compact-state, "
         "validate-state-events, event-offsets, reuse-deleted-paths",
+    )
+    erase_within_s: float = GENERAL.setting(
+        "erase-within",
+        _DEADLINE,
+        "7d",
+        "time within which deleted, expired and trimmed data is erased from the node's files; "
+        "the node may rewrite its store twice in this time",
     )
     yjs_compaction_threshold: int = GENERAL.setting(
         "yjs.compaction-threshold",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import CorruptData, Unavailable
-from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.common.ids import Index, NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.driver.admission import SHUTTING_DOWN, TIMED_OUT, Admission, NodeReplica
 from durable_streams_cluster.driver.disk_io import Disk
@@ -283,6 +283,15 @@ class Driver:
     async def transfer_leadership(self, to: NodeId | None = None) -> bool:
         """Transfer leadership to ``to`` or to the best voter. Return whether this node is no longer the leader."""
         return await self._transfer.run(to)
+
+    @property
+    def has_stale_epochs(self) -> bool:
+        """Whether the store may hold an incomplete snapshot, or the state that a snapshot replaced."""
+        return self.replica.has_stale_epochs
+
+    def compact_log(self, keep_from: Index) -> None:
+        """Delete the entries before the applied entry ``keep_from``, at the latest when the next one is appended."""
+        self.replica.compact_log(keep_from)
 
     def run_quiesced(self, work: Callable[[], None]) -> None:
         """Run ``work`` on the disk thread after the next sync, with writes paused. ``work`` must not raise."""

@@ -38,6 +38,10 @@ class CommonOperations(Protocol):
         """End the hold of a shard. Raises ClusterError if the shard does not confirm it."""
         ...
 
+    async def purge(self, request: pb.PurgeRequest) -> pb.PurgeResponse:
+        """Request a purge on every shard, without waiting for the members."""
+        ...
+
 
 class GatewayOperations(CommonOperations, Protocol):
     """The part of the Admin API that a gateway serves. It may be exposed more widely, so it changes no members."""
@@ -90,7 +94,7 @@ def add_admin_service(server: grpc.aio.Server, operations: AdminOperations, runn
 
 
 def add_gateway_methods(server: grpc.aio.Server, operations: GatewayOperations, runner: RpcRunner) -> None:
-    """Register only the methods that ``admin status`` and ``admin backup`` need."""
+    """Register only the methods that ``admin status``, ``admin purge`` and ``admin backup`` need."""
 
     async def checkpoint(context: Context) -> None:
         shard, authorization = requested_shard(context), read_metadata(context, AUTHORIZATION)
@@ -106,7 +110,12 @@ async def serve_status(operations: CommonOperations, request: pb.StatusRequest) 
 
 
 def _common_handlers(operations: CommonOperations) -> _UnaryHandlers:
-    return {"Status": partial(serve_status, operations), "Hold": operations.hold, "ReleaseHold": operations.release}
+    return {
+        "Status": partial(serve_status, operations),
+        "Hold": operations.hold,
+        "ReleaseHold": operations.release,
+        "Purge": operations.purge,
+    }
 
 
 def _add_handlers(

@@ -11,7 +11,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations, serve_status
 from durable_streams_cluster.grpc_api.fields import decode_request
-from durable_streams_proto.v1.admin_pb2 import HoldRequest, ReleaseHoldRequest, StatusRequest
+from durable_streams_proto.v1.admin_pb2 import HoldRequest, PurgeRequest, ReleaseHoldRequest, StatusRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest
 
 STATUS = Method("admin.status", bytes, bytes)
@@ -19,6 +19,7 @@ TRANSFER = Method("admin.transfer_leadership", bytes, bytes)
 """Takes a ``MemberChangeRequest``, which must be a leadership transfer."""
 HOLD = Method("admin.hold", bytes, bytes)
 RELEASE = Method("admin.release_hold", bytes, bytes)
+PURGE = Method("admin.purge", bytes, bytes)
 
 
 def serve_admin_calls(admin: AdminOperations, calls: CallServer, gateway: Principal) -> None:
@@ -40,3 +41,4 @@ def serve_admin_calls(admin: AdminOperations, calls: CallServer, gateway: Princi
     calls.serve(TRANSFER, partial(handle, MemberChangeRequest, transfer))
     calls.serve(HOLD, partial(handle, HoldRequest, admin.hold))
     calls.serve(RELEASE, partial(handle, ReleaseHoldRequest, admin.release))
+    calls.serve(PURGE, partial(handle, PurgeRequest, admin.purge))

@@ -44,6 +44,11 @@ class LogRetention:
             self._bytes += size
         return self._bytes > 2 * self._retained_bytes
 
+    def discard(self, keep_from: Index) -> None:
+        """Stop tracking the entries before ``keep_from``, which are deleted whatever their size."""
+        while self._sizes and self._sizes[0][0] < keep_from:
+            self._bytes -= self._sizes.popleft()[1]
+
     def compact(self, applied: Index, oldest_needed: Index | None, snapshot_bytes: int) -> Index:
         """Stop tracking the entries that need not be retained, and return the first index to retain.
 

@@ -112,6 +112,7 @@ class Replica(Generic[W, R]):
         self._consistency = ConsistencyChecker(self.core, identity.version)
         self._snapshots = SnapshotTransfer(kv=kv, view=self.store.committed, core=self.core, levels=self.levels)
         self._retention = LogRetention(self.log.estimate_sizes())
+        self._compact_before = Index(0)
         self._gate = DurabilityGate()
         self._must_record_time = False
         self._inbox: list[tuple[NodeId, PeerMessage]] = []
@@ -157,6 +158,11 @@ class Replica(Generic[W, R]):
     def queued_messages(self) -> int:
         """The number of peer messages that wait for the next step."""
         return len(self._inbox)
+
+    @property
+    def has_stale_epochs(self) -> bool:
+        """Whether the store may hold an incomplete snapshot, or the state that a snapshot replaced."""
+        return self._snapshots.receiver.has_stale_epochs
 
     def is_wall_clock_untrusted(self, now: Now) -> bool:
         """Return whether the other voters' wall clocks contradict this node's."""
@@ -250,6 +256,11 @@ class Replica(Generic[W, R]):
         if self.is_active_leader and self.time.at(now) > self.store.applied.cluster_ms:
             self._must_record_time = required or self.store.committed.has_ttl_streams()
         return self._must_record_time
+
+    def compact_log(self, keep_from: Index) -> None:
+        """Delete the entries before the applied entry ``keep_from``, at the latest when the next one is appended."""
+        assert keep_from <= self.core.log.applied
+        self._compact_before = keep_from
 
     def abandon_requests(
         self, *, reads_before_ms: int, writes_before_ms: int, include_sent: bool = True
@@ -448,6 +459,9 @@ class Replica(Generic[W, R]):
             self._apply(effects, ready.committed)
         if not self.core.is_leader and not self.core.log.has_entries_to_apply:
             self.conf_changes.reset()  # Only after applying: a leader may have just applied its own removal.
+        if self._compact_before > self.log.first:
+            self._retention.discard(self._compact_before)
+            self.log.compact(effects.batch, self._compact_before)
         if self._retention.on_appended(ready.entries):
             snapshots = self._snapshots
             keep_from = self._retention.compact(

@@ -355,6 +355,11 @@ class SnapshotReceiver:
         self.discard()
 
     @property
+    def has_stale_epochs(self) -> bool:
+        """Whether the store may hold keys of another epoch than the current one."""
+        return not self._installs.is_gc_done
+
+    @property
     def is_receiving(self) -> bool:
         """Whether a snapshot has partly arrived."""
         return self._incoming is not None

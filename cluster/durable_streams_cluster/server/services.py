@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
 from durable_streams_cluster.admin.checkpoint import CheckpointService
+from durable_streams_cluster.admin.erasure import Eraser, PurgeRequester
 from durable_streams_cluster.admin.holds import HoldForwarder
 from durable_streams_cluster.admin.service import AdminBackend
 from durable_streams_cluster.admin.shards import ShardAdmin, describe_remote_shard
@@ -150,9 +151,14 @@ class NodeServices(Generic[F]):
             data_dir=config.data_dir,
             on_fatal=on_fatal,
         )
+        eraser = None
         if isinstance(kv, RocksKv):
             driver.subscribe(self._record_feature_level)
             self._record_feature_level(FeatureLevelApplied(driver.status().feature_level))
+            eraser = Eraser(
+                directory=Path(config.data_dir), kv=kv, driver=driver, clock=clock, within_s=config.erase_within_s
+            )
+            metrics.register(eraser.collect_metrics)
 
         def build_local(shards: ShardCalls) -> LocalStreamService:
             return LocalStreamService(
@@ -216,6 +222,7 @@ class NodeServices(Generic[F]):
                 "driver": driver.run_maintenance,
                 "broadcast-relay": BroadcastRelay(broadcaster, shards).run,
                 **({"sharding": sharded.run} if sharded is not None else {}),
+                **({"erasure": eraser.run} if eraser is not None else {}),
                 **features.tasks,
             },
             leader_tasks=leader_tasks,
@@ -269,6 +276,7 @@ class NodeServices(Generic[F]):
             traffic=TrafficSampler(metrics, clock, identity.run_id).sample,
             rpc=endpoint.rpc if endpoint is not None else None,
             relocation=peering.joined.relocation if peering is not None else None,
+            eraser=eraser,
         )
         checkpoints = None
         self.membership: MembershipManager | None = None
@@ -297,6 +305,7 @@ class NodeServices(Generic[F]):
             ),
             usage=UsageLister(driver.group.view, shards),
             holds=HoldForwarder(shards),
+            purges=PurgeRequester(driver.group, shards),
             checkpoints=checkpoints,
         )
 

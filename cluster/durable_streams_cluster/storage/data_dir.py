@@ -39,6 +39,8 @@ SUPPORTED_FORMATS: Final = range(1, FEATURE_LEVEL + 1)
 
 CHECKPOINT_DIR: Final = "checkpoint"
 """The subdirectory that holds the temporary checkpoint of a backup or restore."""
+INSPECT_DIR: Final = "inspect"
+"""The subdirectory that holds the temporary files of crash recovery."""
 RESTORE_DIR: Final = "restoring"
 """The subdirectory in which ``admin.restore`` assembles a data directory from a backup."""
 METADATA_FILES: Final = ("format", "identity", "synced-batch")
@@ -92,8 +94,9 @@ class DataDir:
                 f"restore command again, or remove the subdirectory {RESTORE_DIR}"
             )
         try:
-            if directory.checkpoint.exists():  # Left by a process that exited during a backup.
-                shutil.rmtree(directory.checkpoint)
+            for leftover in (directory.checkpoint, directory.path / INSPECT_DIR):
+                if leftover.exists():  # A process exited during a backup or during crash recovery.
+                    shutil.rmtree(leftover)
             directory._check_format()
         except OSError as error:
             directory.close()

@@ -361,6 +361,13 @@ class Release(msgspec.Struct, frozen=True, array_like=True, tag=47):
     path: ClassVar[str] = ""
 
 
+class Purge(msgspec.Struct, frozen=True, array_like=True, tag=70):
+    """Raise ``GroupState.last_purge`` to ``number``. With the default, the command only adds an entry to the log."""
+
+    number: int = 0
+    path: ClassVar[str] = ""
+
+
 class RestorePin(msgspec.Struct, frozen=True, array_like=True, tag=48):
     """Pin the source of an existing fork again, after an unsafe recovery of either shard (see ``recovery``)."""
 
@@ -411,6 +418,7 @@ InternalCommand = (
     | AbortFork
     | Hold
     | Release
+    | Purge
     | RestorePin
     | ReauditPin
     | FinishRecovery
@@ -540,6 +548,7 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
     AbortFork: CommandProperties[AbortFork](),
     Hold: CommandProperties[Hold](),
     Release: CommandProperties[Release](),
+    Purge: CommandProperties[Purge](),
     RestorePin: CommandProperties[RestorePin](is_recovery_step=True),
     ReauditPin: CommandProperties[ReauditPin](is_recovery_step=True),
     FinishRecovery: CommandProperties[FinishRecovery](is_recovery_step=True),

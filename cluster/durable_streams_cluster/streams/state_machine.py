@@ -46,6 +46,7 @@ from durable_streams_cluster.streams.commands import (
     Hold,
     Pack,
     Pin,
+    Purge,
     ReauditPin,
     Release,
     RenewLease,
@@ -145,7 +146,7 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
 
 def _apply_across_shards(
     view: StreamView,
-    command: Pin | Unpin | ConfirmPin | ConfirmUnpin | CompleteFork | AbortFork | Hold | Release,
+    command: Pin | Unpin | ConfirmPin | ConfirmUnpin | CompleteFork | AbortFork | Hold | Release | Purge,
     stamp: Stamp,
 ) -> Applied:
     # A shard that answered an Unpin for a slot of another would make the sender drop it from its outbox.
@@ -166,6 +167,9 @@ def _apply_across_shards(
             return Applied(*holds.hold(view.group_state(), command, stamp))
         case Release():
             return Applied(*holds.release(view.group_state(), command))
+        case Purge():
+            state = view.group_state()
+            return Applied(Updated(), (PutGroup(replace(state, last_purge=max(state.last_purge, command.number))),))
 
 
 # ----------------------------------------------------------------------------------------------------------- create

@@ -82,6 +82,8 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     """Whether the shard has yet to reconcile with the others after an unsafe recovery (see ``recovery``)."""
     deployment: str = ""
     """The ID of the deployment in which a shard other than shard 0 has registered. A restore clears it."""
+    last_purge: int = 0
+    """The number of the last purge. A member that has not completed it starts an erasure cycle."""
 
     def owns(self, slot: int) -> bool:
         """Return whether this group serves the streams in ``slot``."""

@@ -189,6 +189,15 @@ groups:
           summary: "{{ $labels.cronjob }} has had no successful backup for {{ $value | humanizeDuration }}."
           description: >-
             Check the logs of its latest Job. Common causes are expired credentials and a full backup repository.
+      - alert: DurableStreamsErasureOverdue
+        expr: durable_streams_erasure_age_seconds > 0.9 * durable_streams_erasure_deadline_seconds
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.pod }} may still store data that was deleted {{ $value | humanizeDuration }} ago."
+          description: >-
+            The node is about to miss the erase-within deadline, or has missed it. `durable-streams admin purge` shows
+            the step at which its erasure cycle waits.
       - alert: DurableStreamsInMemoryMode
         expr: durable_streams_storage_durable == 0
         for: 1m

@@ -70,6 +70,11 @@ class AdminStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldResponse.FromString,
                 _registered_method=True)
+        self.Purge = channel.unary_unary(
+                '/durable_streams.v1.Admin/Purge',
+                request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.PurgeRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.PurgeResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -130,6 +135,14 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Purge(self, request, context):
+        """Requests that all members of all shards erase the data that was deleted before this call, and returns without
+        waiting for them. Status reports their progress. The call is safe to repeat.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -167,6 +180,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ReleaseHold,
                     request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldResponse.SerializeToString,
+            ),
+            'Purge': grpc.unary_unary_rpc_method_handler(
+                    servicer.Purge,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.PurgeRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.PurgeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -358,6 +376,33 @@ class Admin(object):
             '/durable_streams.v1.Admin/ReleaseHold',
             durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_admin__pb2.ReleaseHoldResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Purge(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Admin/Purge',
+            durable__streams__proto_dot_v1_dot_admin__pb2.PurgeRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_admin__pb2.PurgeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -57,6 +57,10 @@ class AdminStub:
     """
     ReleaseHold: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseHoldRequest, _admin_pb2.ReleaseHoldResponse]
     """Ends a hold."""
+    Purge: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PurgeRequest, _admin_pb2.PurgeResponse]
+    """Requests that all members of all shards erase the data that was deleted before this call, and returns without
+    waiting for them. Status reports their progress. The call is safe to repeat.
+    """
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -86,6 +90,10 @@ class AdminAsyncStub(AdminStub):
     """
     ReleaseHold: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseHoldRequest, _admin_pb2.ReleaseHoldResponse]  # type: ignore[assignment]
     """Ends a hold."""
+    Purge: _aio.UnaryUnaryMultiCallable[_admin_pb2.PurgeRequest, _admin_pb2.PurgeResponse]  # type: ignore[assignment]
+    """Requests that all members of all shards erase the data that was deleted before this call, and returns without
+    waiting for them. Status reports their progress. The call is safe to repeat.
+    """
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -154,5 +162,15 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ReleaseHoldResponse, _abc.Awaitable[_admin_pb2.ReleaseHoldResponse]]:
         """Ends a hold."""
+
+    @_abc_1.abstractmethod
+    def Purge(
+        self,
+        request: _admin_pb2.PurgeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.PurgeResponse, _abc.Awaitable[_admin_pb2.PurgeResponse]]:
+        """Requests that all members of all shards erase the data that was deleted before this call, and returns without
+        waiting for them. Status reports their progress. The call is safe to repeat.
+        """
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

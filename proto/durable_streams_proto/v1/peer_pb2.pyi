@@ -336,6 +336,7 @@ class NodeStatusResponse(_message.Message):
     TRAFFIC_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
     APPEND_REJECTION_FIELD_NUMBER: _builtins.int
+    ERASURE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     instance_id: _builtins.int
     version: _builtins.str
@@ -368,6 +369,8 @@ class NodeStatusResponse(_message.Message):
 
     @_builtins.property
     def traffic(self) -> Global___Traffic: ...
+    @_builtins.property
+    def erasure(self) -> Global___ErasureStatus: ...
     def __init__(
         self,
         *,
@@ -389,14 +392,41 @@ class NodeStatusResponse(_message.Message):
         traffic: Global___Traffic | None = ...,
         streams: _builtins.int = ...,
         append_rejection: _builtins.str = ...,
+        erasure: Global___ErasureStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["traffic", b"traffic"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["erasure", b"erasure", "traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "erasure", b"erasure", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatusResponse: _TypeAlias = NodeStatusResponse  # noqa: Y015
+
+@_typing.final
+class ErasureStatus(_message.Message):
+    """The state of the erasure of deleted data on one member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPLETED_PURGE_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    completed_purge: _builtins.int
+    """The number of the last purge that the member has completed."""
+    progress: _builtins.str
+    """The current step of the running erasure cycle, as text. Empty between cycles."""
+    def __init__(
+        self,
+        *,
+        completed_purge: _builtins.int = ...,
+        progress: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_purge", b"completed_purge", "progress", b"progress"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ErasureStatus: _TypeAlias = ErasureStatus  # noqa: Y015
 
 @_typing.final
 class Traffic(_message.Message):

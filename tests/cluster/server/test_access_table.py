@@ -357,6 +357,7 @@ RPCS: Mapping[str, Row] = {
     "Admin.Diagnose": Row(rpc("Admin.Diagnose"), "admin"),
     "Admin.ChangeMembership": Row(rpc("Admin.ChangeMembership", remove="n9"), "admin"),
     "Admin.Hold": Row(rpc("Admin.Hold", shard=1), "admin", allowed="BAD_REQUEST"),  # A hold would outlast the row.
+    "Admin.Purge": Row(rpc("Admin.Purge"), "admin"),
     "Admin.ReleaseHold": Row(rpc("Admin.ReleaseHold"), "admin"),
     "Admin.Checkpoint": Row(rpc("Admin.Checkpoint"), "admin", allowed="UNAVAILABLE"),  # The node has no files.
     "Subscriptions.CreateSubscription": Row(
@@ -470,7 +471,10 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
     async with running_deployment(tmp_path) as deployment:
         assert {name.split()[0] for name in table} == await served_rpcs(deployment, server)
         # A gateway serves these without listing the service.
-        table |= {name: RPCS[name] for name in ("Admin.Status", "Admin.Hold", "Admin.ReleaseHold", "Admin.Checkpoint")}
+        table |= {
+            name: RPCS[name]
+            for name in ("Admin.Status", "Admin.Hold", "Admin.ReleaseHold", "Admin.Purge", "Admin.Checkpoint")
+        }
         violations = await find_violations(deployment, server, table)
     assert not violations, "\n".join(violations)
 

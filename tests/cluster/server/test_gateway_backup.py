@@ -1,4 +1,4 @@
-"""Backups through a standalone gateway, with in-process nodes that require authentication."""
+"""Backups and purges through a standalone gateway, with in-process nodes that require authentication."""
 
 import asyncio
 import contextlib
@@ -78,6 +78,15 @@ async def test_backs_up_every_shard(tmp_path: Path, shard_count: int) -> None:
         assert backup.cluster == clusters[0] == topology.deployment
     assert backup.size
     assert not verify_backups([backup], repository, lambda *_: None)
+
+
+@pytest.mark.nightly(part="sharding")
+async def test_purges_every_shard(tmp_path: Path) -> None:
+    async with running_gateway(tmp_path, 2) as (gateway, _):
+        with pytest.raises(AdminError, match="pass an admin token"):
+            await Admin([gateway], TIMEOUT_S).purge()
+        assert await Admin([gateway], TIMEOUT_S, ADMIN_TOKEN).purge() == ["n1 (shard 0)", "n1 (shard 1)"]
+    assert all((tmp_path / shard / "erased").exists() for shard in "01")
 
 
 async def test_gateway_without_authentication_does_not_lend_its_token(tmp_path: Path) -> None:

@@ -119,6 +119,7 @@ COMMANDS = [
     c.ReauditPin("s", FORK_REF),
     c.FinishRecovery(900),
     c.Pack("a/b", 9, 4, 8, b"b"),
+    c.Purge(3),
 ]
 
 
@@ -194,7 +195,7 @@ GOLDEN = {
     ),
     "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
     "producer": "019504050cc402342002",
-    "applied": "01950703cd04d29d0a03000000000190019192a162cd0384a172c3a006",
+    "applied": "01950703cd04d29e0a03000000000190019192a162cd0384a172c3a00006",
     "hard state": "0100000000000000050f0de39e9203a26e31",
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
     "record": "0300000000000004d2000000000000162e626f6479",
@@ -246,6 +247,7 @@ GOLDEN = {
     "command 24 ReauditPin": "0191929202039331a1739205cd0101",
     "command 25 FinishRecovery": "0191929202039232cd0384",
     "command 26 Pack": "019192920203963ca3612f62090408c40162",
+    "command 27 Purge": "019192920203924603",
 }
 
 

@@ -13,6 +13,7 @@ Modules:
     ``lsm_levels``: level sizing and flush pacing.
     ``blobs``: blob files for large values, and their garbage collection.
     ``reclaim``: selects deleted key ranges to compact.
+    ``erasure``: removes all deleted data from the files.
 
 Only this package imports ``rocksdict``. It may import ``common`` and the rest of ``storage``.
 """

@@ -74,12 +74,13 @@ class BlobCollector:
         self._age_cutoff = 0.0
         """The fraction of the blob files, oldest first, that is being collected. 0 means that collection is off."""
 
-    def required_bytes(self, *, is_urgent: bool) -> int:
+    def required_bytes(self, *, is_urgent: bool, is_forced: bool) -> int:
         """Return the free disk space that garbage collection needs, or 0 if there is too little garbage to run it.
 
         Args:
             is_urgent: Whether the disk is nearly full. If so, a few files' worth of garbage justifies a collection,
                 however large the store is.
+            is_forced: Whether any garbage justifies a collection.
         """
         blob_bytes = self._property("live-blob-file-size")
         threshold = MIN_DEAD_RATIO * (blob_bytes + self._property("live-sst-files-size"))
@@ -88,7 +89,11 @@ class BlobCollector:
         if self._age_cutoff:
             threshold /= _GC_STOP_DIVISOR
         garbage_bytes = self._property("live-blob-file-garbage-size")
-        return min(self._window_bytes, blob_bytes - garbage_bytes) if garbage_bytes > threshold else 0
+        return (
+            min(self._window_bytes, blob_bytes - garbage_bytes)
+            if garbage_bytes > (0 if is_forced else threshold)
+            else 0
+        )
 
     def set_enabled(self, *, enabled: bool) -> None:
         """Start, continue or stop garbage collection. Call this periodically, because the number of files changes."""

@@ -25,6 +25,7 @@ from rocksdict import (
 from durable_streams_cluster.common.errors import CorruptData, StorageError
 from durable_streams_cluster.common.limits import MIB, STORE_OPEN_FILES
 from durable_streams_cluster.storage import io_errors
+from durable_streams_cluster.storage.data_dir import INSPECT_DIR
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.storage.rocksdb.blobs import enable_blob_files, verify_blob_files
 from durable_streams_cluster.storage.rocksdb.corruption import describe_corruption, list_nonempty_wals, list_wals
@@ -59,6 +60,9 @@ WRITE_BUFFER_BYTES: Final = 1024 * MIB
 ``RocksKv`` stalls writes long before that. The value is no larger because a RocksDB build with fallocate preallocates
 1.1 times this size for each WAL file.
 """
+
+MAX_MANIFEST_BYTES: Final = 4 * MIB
+"""The size above which RocksDB starts a new MANIFEST. Every erasure writes a key of this size."""
 
 _UNLIMITED_BYTES: Final = 1 << 50
 
@@ -222,7 +226,7 @@ def _scratch_copy(path: Path, files: Iterable[Path], truncate_at: Mapping[Path, 
 
     Files in ``truncate_at`` are instead copied up to the given length.
     """
-    scratch_dir = path.with_name("inspect")
+    scratch_dir = path.with_name(INSPECT_DIR)
     shutil.rmtree(scratch_dir, ignore_errors=True)
     scratch_dir.mkdir()
     try:
@@ -404,7 +408,7 @@ def _database_options(mode: DBRecoveryMode) -> Options:
     options.set_max_file_opening_threads(2)
     options.set_max_log_file_size(4 * MIB)
     options.set_keep_log_file_num(4)
-    options.set_max_manifest_file_size(16 * MIB)
+    options.set_max_manifest_file_size(MAX_MANIFEST_BYTES)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     return options

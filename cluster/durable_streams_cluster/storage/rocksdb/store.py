@@ -32,6 +32,7 @@ from durable_streams_cluster.storage.kv import (
 from durable_streams_cluster.storage.rocksdb import reclaim
 from durable_streams_cluster.storage.rocksdb.blobs import BlobCollector
 from durable_streams_cluster.storage.rocksdb.disk_guard import DiskGuard, free_quota_for_open, free_space_for_open
+from durable_streams_cluster.storage.rocksdb.erasure import FileErasure
 from durable_streams_cluster.storage.rocksdb.lsm_levels import LevelBalancer, target_file_bytes
 from durable_streams_cluster.storage.rocksdb.open import (
     FAMILY_NAMES,
@@ -94,6 +95,7 @@ class RocksKv(RocksReader):
         )
         self._level_balancer = LevelBalancer((*families, database), families[ColumnFamily.DATA], config.flush_bytes)
         self._blob_collector = BlobCollector(families[ColumnFamily.DATA], target_file_bytes(config.flush_bytes))
+        self._erasure: FileErasure | None = None
         self._closed = False
         self._sync_lock = threading.Lock()
         """Held during a sync, flush or close."""
@@ -224,11 +226,12 @@ class RocksKv(RocksReader):
                     rocks_batch.delete_range(op.start, op.end, handles[op.family])
                     if op.reclaim_bytes:
                         deleted_ranges.append(DeletedRange(op.start, op.end, op.reclaim_bytes))
-            rocks_batch.put(seq_key(seq), b"")
-            rocks_batch.delete(seq_key(seq - SEQ_WINDOW))
             encoded_seq = seq.to_bytes(8, "big")
             for handle in handles:
                 rocks_batch.put(FAMILY_SEQ_KEY, encoded_seq, handle)
+            # These come last: ``FileErasure`` cannot have a file rewritten that holds the very latest operation.
+            rocks_batch.put(seq_key(seq), b"")
+            rocks_batch.delete(seq_key(seq - SEQ_WINDOW))
             for deleted_range in deleted_ranges:
                 rocks_batch.put(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range))
             marker_updates = self._reclaim_queue.marker_updates()
@@ -280,8 +283,8 @@ class RocksKv(RocksReader):
         threshold_bytes = self._flush_bytes // 8 if self._disk_guard.is_low else self._flush_bytes
         # Flush deletions early only if they can be compacted. Otherwise, each flush would just add a file.
         should_reclaim = (
-            self._reclaim_queue.needs_flush(self._clock.monotonic_ms()) and self._disk_guard.can_compact_data
-        )
+            self._reclaim_queue.needs_flush(self._clock.monotonic_ms()) or self._erasure_batch() is not None
+        ) and self._disk_guard.can_compact_data
         due = self._unflushed_bytes >= threshold_bytes or should_reclaim
         if not due or self._fault is not None or self._disk_guard.is_flushing():
             return False
@@ -299,6 +302,10 @@ class RocksKv(RocksReader):
         Raises:
             StorageError: The durable state is unknown, or the store has already failed or is closed.
         """
+        if self._erasure is not None and (batch := self._erasure_batch()) is not None:
+            with contextlib.suppress(WriteStalled):  # The next flush tries again.
+                self.write(batch)
+                self._erasure.batch_to_flush = None
         with self._sync_lock, self._write_lock:
             self._sync(force_persist=True)
             memtable_bytes = self._memtable_bytes()
@@ -337,6 +344,15 @@ class RocksKv(RocksReader):
             self._flushing_bytes = self._unflushed_bytes = 0
             self._reclaim_queue.on_flush()
 
+    def start_erasure(self) -> FileErasure:
+        """Start to erase all deleted data from the files. Calls to ``check_health`` and ``flush`` do the work."""
+        self._erasure = FileErasure(self._directory, self._database, self._families, self._clock)
+        return self._erasure
+
+    def _erasure_batch(self) -> WriteBatch | None:
+        """Return the batch that the erasure waits for. On a nearly full disk, its flushes have to wait."""
+        return None if self._erasure is None or self._disk_guard.is_low else self._erasure.batch_to_flush
+
     def is_flushing(self) -> bool:
         """Return whether a memtable flush is in progress."""
         return self._disk_guard.is_flushing()
@@ -373,7 +389,11 @@ class RocksKv(RocksReader):
             return space
 
     def _adjust_compactions(self) -> SpaceReport | None:
-        blob_gc_bytes = self._blob_collector.required_bytes(is_urgent=self._disk_guard.is_low)
+        if (erasure := self._erasure) is not None:
+            erasure.advance()
+        blob_gc_bytes = self._blob_collector.required_bytes(
+            is_urgent=self._disk_guard.is_low, is_forced=erasure is not None and erasure.needs_blob_gc
+        )
         space = self._disk_guard.check(
             self._memtable_bytes(), has_deleted_data=self._reclaim_queue.pending_bytes > 0, blob_gc_bytes=blob_gc_bytes
         )
