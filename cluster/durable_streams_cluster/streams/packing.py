@@ -62,8 +62,8 @@ def build_pack(
         ref: The stream.
         meta: The stream's metadata.
         before_ms: Only records from before this cluster time are packed.
-        min_bytes: The minimum size of a block that has room for more records.
-        only_full: Whether to return None instead of a block that has room for more records.
+        min_bytes: The minimum size of a block that is not full.
+        only_full: Whether to return None instead of a block that is not full.
     """
     start = end = pack_start(meta)
     records: list[TimedRecord] = []

@@ -1,5 +1,6 @@
 """Unsafe recovery after quorum loss: choosing the source directory, and forcing a new cluster from it."""
 
+import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.ids import Index, NodeId, Term
@@ -18,9 +19,11 @@ from durable_streams_cluster.streams.commands import Create, Hold
 from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
+from durable_streams_cluster.streams.packing import build_pack
 from durable_streams_cluster.streams.recovery import RestorePoint
 from tests.cluster.replica.harness import Node, append, create
 from tests.cluster.replica.three_replicas import ReplicaCluster
+from tests.support.generators import run_to_completion
 
 N1, N4 = NodeId("n1"), NodeId("n4")
 CLUSTER = "c-1"
@@ -239,6 +242,28 @@ def test_joining_node_gets_recovered_state_instead_of_old_log() -> None:
     one, other = (cluster.nodes[name].replica.store.applied for name in ("n1", "n4"))
     assert one == other
     assert one.group.highest_lost_generation > MAX_LOST_GENERATIONS
+
+
+@pytest.mark.parametrize("restore_point", [None, RestorePoint("b-1", 0)])
+def test_packed_data_survives_recovery_and_reaches_joining_node(restore_point: RestorePoint | None) -> None:
+    cluster = ReplicaCluster().boot()
+    for command in (create("a"), append("a", b"one "), append("a", b"two ")):
+        cluster.commit(command)
+    view = cluster.nodes["n1"].replica.store.committed
+    stream = view.find_live("a")
+    assert stream is not None
+    pack = run_to_completion(build_pack(view, *stream, 2**63, min_bytes=1))
+    assert pack is not None
+    cluster.commit(pack)
+    cluster.nodes = {"n1": recover(cluster.nodes["n1"], restore_point=restore_point)}
+    cluster.tick(2)
+    cluster.commit(append("a", b"three"))
+    cluster.join("n4")
+    cluster.change_membership(AddLearner(Member(N4, 4)))
+    cluster.tick(5)
+    for node in cluster.nodes.values():
+        assert node.content("a") == b"one two three"
+        assert node.replica.store.committed.block_at(stream[0], 0).body == b"one two "
 
 
 def test_recovery_removes_all_old_instances() -> None:
