@@ -292,6 +292,7 @@ class StreamReader:
                 yield from (timed.record for timed in value.records_after(position))
             else:
                 yield from value.merged_records(position)
+            position = end
 
     def timed_records(self, ref: StreamRef, position: int) -> Iterator[TimedRecord]:
         """Iterate over the stream's own records that end after byte ``position``, uncut and with their times."""
@@ -301,6 +302,7 @@ class StreamReader:
                 yield single or TimedRecord(self._decode_record(ref, end, value), *codecs.record_times(value))
             else:
                 yield from value.records_after(position)
+            position = end
 
     def block_at(self, ref: StreamRef, position: int) -> Block:
         """Return the block that holds the packed byte at ``position``, or raise ``CorruptData``."""
@@ -312,7 +314,8 @@ class StreamReader:
         """Yield each encoded record and each block that ends after ``position``, with its end position.
 
         The caller may pause while records are packed. Each scan of the store reads a snapshot, and the metadata that
-        selects its keys is read at the same moment.
+        selects its keys is read at the same moment. A block may repeat a large record that was cut and packed during
+        the pause, so the caller must track its position.
         """
         while position < _MAX_POSITION:
             meta = self.meta(ref)
@@ -372,7 +375,9 @@ class StreamReader:
         """
         for end, value in self._scan_back_from(ref, self._first_end(ref, position) or position):
             if isinstance(value, bytes):
-                yield self._decode_record(ref, end, value)
+                record = self._decode_record(ref, end, value)
+                position = record.start
+                yield record
             else:
                 for index in range(value.record_index(min(position, end) - 1), -1, -1):
                     yield value.record(index).record
@@ -385,7 +390,7 @@ class StreamReader:
             for key, value in self._kv.scan(_DATA, key_at(position + 1), keys.chunk(key_at(upto), 0), reverse=True):
                 end = keys.record_end(key)
                 if keys.is_chunk(key):  # Seek past the other chunks, because the scan would read them.
-                    position = end
+                    position = self._first_end(ref, end) or end  # The record may be inside a block by now.
                     break
                 yield end, self._blocks.decode(end, value) if is_packed else value
 

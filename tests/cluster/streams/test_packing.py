@@ -151,3 +151,16 @@ def test_snapshot_copies_blocks_and_collects_the_replaced_ones() -> None:
     run_gc(stream.kv, frozenset({1}), 100)
     assert stream.bodies() == bodies
     assert set(map(keys.epoch_of, stream.dump())) == {1}
+
+
+@pytest.mark.parametrize("is_backward", [False, True])
+def test_paused_read_continues_after_large_record_is_cut_and_packed(is_backward: bool) -> None:
+    stream = Stream([])
+    for bodies in ([LARGE, b"kept"], [SMALL]):
+        stream.apply([([c.Append("s", "a/b", body, False, None, None) for body in bodies], c.Stamp(1, 1))])
+    ref, meta = stream.lookup()
+    records = stream.view.records_before(ref, meta.tail) if is_backward else stream.view.records_after(ref, len(LARGE))
+    first = next(records)
+    stream.apply([(c.Trim("s", ref.id, len(LARGE)), STAMP)])
+    assert stream.pack() == [(4 + len(SMALL), True)]
+    assert [body for _, body in split([first, *records])] == ([SMALL, b"kept"] if is_backward else [b"kept", SMALL])
