@@ -481,7 +481,7 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
 
 # --- The calls on a gateway's links.
 
-ADMIN_METHODS = {"admin.status", "admin.transfer_leadership", "admin.hold", "admin.release_hold"}
+ADMIN_METHODS = {"admin.status", "admin.transfer_leadership", "admin.hold", "admin.release_hold", "admin.purge"}
 SUBSCRIPTION_OPERATIONS = "create get list last-stream-id delete link unlink skip claim ack verify-token signing-keys"
 GATEWAY_METHODS = {
     *ADMIN_METHODS,

@@ -9,7 +9,8 @@ from shutil import rmtree
 import pytest
 
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.limits import MIB, DiskPlan
+from durable_streams_cluster.storage.ballast import DiskStats
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.storage.rocksdb.blobs import MIN_BLOB_BYTES
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
@@ -89,3 +90,15 @@ def test_waits_for_holder_of_obsolete_files(tmp_path: Path, holder: str) -> None
         rmtree(tmp_path / "checkpoint", ignore_errors=True)
         drive(kv, tmp_path, lambda: not erasure.progress)
         assert set(find_markers(tmp_path, GONE | KEPT)) == KEPT
+
+
+def test_flushes_only_with_enough_disk_space(tmp_path: Path) -> None:
+    stats = DiskStats(free_bytes=32 * MIB, total_bytes=2048 * MIB)
+    plan = DiskPlan(reserve=64 * MIB, flush_bytes=MIB, inflight_bytes=MIB, ballast=0)
+    with closing(RocksKv.open(tmp_path, memory_budget=16 * MIB, plan=plan, stat_disk=lambda _: stats)) as kv:
+        kv.start_erasure()
+        kv.check_health()
+        assert not kv.flush_due()
+        stats = stats._replace(free_bytes=1024 * MIB)
+        kv.check_health()
+        assert kv.flush_due()
