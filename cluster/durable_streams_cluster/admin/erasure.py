@@ -13,7 +13,7 @@ import msgspec
 
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.common.ids import Index
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -35,7 +35,10 @@ START_FRACTION = 1 / 2
 FOLLOWER_GRACE_FRACTION = 5 / 8
 """Up to this age, a leader keeps its log for a follower that is down, so that a restart does not cause a snapshot."""
 CALL_TIMEOUT_S = 8.0
+UNPIN_WAIT_S = 4.0
 
+AWAIT_UNPINS = Method("admin.await_unpins", int, int)
+"""Takes the shard's number, and returns 0 once the shard's deleted forks pin no source on another shard."""
 PURGE = Method("admin.purge_shard", int, int)
 """Takes the shard's number, and returns the number of the purge that it has committed."""
 
@@ -141,17 +144,30 @@ class PurgeRequester:
     def __init__(self, group: GroupHandle, shards: ShardCalls) -> None:
         self._group = group
         self._shards = shards
+        shards.serve(AWAIT_UNPINS, self._await_unpins)
         shards.serve(PURGE, self._commit)
 
     async def purge(self, _request: PurgeRequest) -> PurgeResponse:
         """Commit a purge on every shard. A shard that fails does not affect the others."""
-        return PurgeResponse(shards=await asyncio.gather(*map(self._request, range(self._shards.slots.shard_count))))
+        shards = range(self._shards.slots.shard_count)
+        # A cycle that started before an ``Unpin`` arrived would keep the data that the deleted fork inherited.
+        waits = await asyncio.gather(*(self._request(shard, AWAIT_UNPINS, UNPIN_WAIT_S + 1) for shard in shards))
+        purges = await asyncio.gather(*(self._request(shard, PURGE, CALL_TIMEOUT_S) for shard in shards))
+        return PurgeResponse(shards=[wait if wait.error else purge for wait, purge in zip(waits, purges, strict=True)])
 
-    async def _request(self, shard: int) -> ShardPurge:
+    async def _request(self, shard: int, method: Method[int, int], timeout_s: float) -> ShardPurge:
         try:
-            return ShardPurge(number=await self._shards.call(shard, PURGE, shard, timeout_s=CALL_TIMEOUT_S))
+            return ShardPurge(number=await self._shards.call(shard, method, shard, timeout_s=timeout_s))
         except ClusterError as error:
             return ShardPurge(error=str(error))
+
+    async def _await_unpins(self, _shard: int) -> int:
+        await self._group.read_barrier()
+        for _ in range(round(UNPIN_WAIT_S / POLL_S)):
+            if not self._group.view.queued_unpins(None, 1):
+                return 0
+            await asyncio.sleep(POLL_S)
+        raise Unavailable("deleted forks still keep data on another shard, which is unavailable, busy or in a backup")
 
     async def _commit(self, _shard: int) -> int:
         await self._group.read_barrier()

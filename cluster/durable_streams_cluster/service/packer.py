@@ -129,6 +129,8 @@ class Packer:
                 command = None
                 with self._group.supervisor.report_errors("packer", path=path):
                     command = await self._pacer.run(self._build(path))
+                    if command is not None and self._is_stale(command):
+                        continue  # Replicas would ignore it, but it could put erased data back into their logs.
                 if command is None:
                     continue
                 if not self._can_pack:
@@ -171,6 +173,10 @@ class Packer:
         if is_active:
             self._enqueue(path)
         return (yield from packing.build_pack(view, ref, meta, before_ms, min_bytes=min_bytes, only_full=is_active))
+
+    def _is_stale(self, command: Pack) -> bool:
+        stream = self._group.view.find_live(command.path)
+        return stream is None or stream[0].id != command.stream_id or packing.pack_start(stream[1]) != command.start
 
     def _on_applied(self, command: Pack, _result: object) -> None:
         with self._group.supervisor.report_errors("packer", path=command.path):

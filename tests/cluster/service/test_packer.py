@@ -13,6 +13,7 @@ from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.service.packer import BUSY_SHARE, Pacer, Packer
 from durable_streams_cluster.service.scan import StreamScanner
 from durable_streams_cluster.streams import blocks
+from durable_streams_cluster.streams.commands import Delete, Pack, Trim
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support import virtual_time_node
 from tests.support.metrics import scrape
@@ -83,6 +84,25 @@ async def test_queue_packs_only_full_blocks_until_stream_is_idle(monkeypatch: py
     await asyncio.sleep(AGE_S + 1)
     await packer.run_round()
     assert count_packed(world, "chat") == 29
+
+
+@pytest.mark.parametrize("is_trim", [False, True])
+async def test_keeps_data_deleted_during_build_out_of_log(monkeypatch: pytest.MonkeyPatch, *, is_trim: bool) -> None:
+    world = await start_node()
+    await write(world, "chat")
+    await asyncio.sleep(AGE_S + 1)
+    group, run, deleted_at = world.driver.group, Pacer.run, []
+
+    async def run_and_delete(pacer: Pacer, slices: Generator[None, None, object]) -> object:
+        result = await run(pacer, slices)
+        if isinstance(result, Pack):
+            await group.propose(Trim("chat", result.stream_id, len(BODY)) if is_trim else Delete("chat"))
+            deleted_at.append(group.view.applied.index)
+        return result
+
+    monkeypatch.setattr(Pacer, "run", run_and_delete)
+    await new_packer(world).run_round()
+    assert deleted_at == [group.view.applied.index]
 
 
 async def test_packing_neither_renews_ttl_nor_wakes_readers() -> None:
