@@ -20,7 +20,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.service.background import EXPIRY_ENTRIES_PER_ROUND, INTERVAL_S
 from durable_streams_cluster.service.expiry import NEW_LEADER_GRACE_MS
-from durable_streams_cluster.storage.data_dir import write_file_atomic
+from durable_streams_cluster.storage.data_dir import ERASED_FILE, write_file_atomic
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.commands import Purge
 from durable_streams_cluster.telemetry.metrics import Metric, gauge
@@ -54,7 +54,7 @@ class Eraser:
     """The runner of a node's erasure cycles. Each cycle erases what was deleted before it started."""
 
     def __init__(self, *, directory: Path, kv: RocksKv, driver: Driver, clock: Clock, within_s: float) -> None:
-        self._file = directory / "erased"
+        self._file = directory / ERASED_FILE
         self._kv = kv
         self._driver = driver
         self._group = driver.group

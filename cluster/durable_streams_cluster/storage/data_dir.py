@@ -43,6 +43,8 @@ INSPECT_DIR: Final = "inspect"
 """The subdirectory that holds the temporary files of crash recovery."""
 RESTORE_DIR: Final = "restoring"
 """The subdirectory in which ``admin.restore`` assembles a data directory from a backup."""
+ERASED_FILE: Final = "erased"
+"""The file that records the last complete erasure cycle."""
 METADATA_FILES: Final = ("format", "identity", "synced-batch")
 """The files that a data directory needs in addition to the RocksDB database."""
 
@@ -127,6 +129,8 @@ class DataDir:
                     "or the directory is an incomplete copy. Next step: restore the file from the same source as the "
                     "rest of the directory."
                 ) from None
+            # The purge number of an earlier store would make this one report purges that it has not run.
+            (self.path / ERASED_FILE).unlink(missing_ok=True)
             _write_format(path, SUPPORTED_FORMATS[0])
             return
         try:

@@ -215,3 +215,10 @@ def test_disk_full_error_names_file(tmp_path: Path) -> None:
     (tmp_path / "x.tmp").symlink_to("/dev/full")
     with pytest.raises(OSError, match=r"No space left on device: '.*/x\.tmp'"):
         write_file_atomic(tmp_path / "x", b"content")
+
+
+def test_new_store_does_not_inherit_completed_purges(tmp_path: Path) -> None:
+    for is_new in (True, False):
+        (tmp_path / "erased").write_text('{"started_ms": 1, "purge": 5}')
+        DataDir.open(tmp_path).close()
+        assert (tmp_path / "erased").exists() != is_new
