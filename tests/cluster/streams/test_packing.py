@@ -103,6 +103,23 @@ def test_does_not_propose_block_that_differs_from_its_records(monkeypatch: pytes
         Stream([SMALL, SMALL]).build()
 
 
+def test_ignores_command_beyond_tail() -> None:
+    stream = Stream([SMALL, SMALL])
+    command, before = stream.build(), stream.dump()
+    assert command is not None
+    stream.apply([(replace(command, end=command.end + 1, block=b""), STAMP)])
+    assert stream.dump() == before
+
+
+def test_ignores_command_beyond_range_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream = Stream([SMALL, SMALL])
+    command, before = stream.build(), stream.dump()
+    assert command is not None
+    monkeypatch.setattr(packing, "MAX_PACKED_RANGES", 0)
+    stream.apply([(command, STAMP)])
+    assert stream.dump() == before
+
+
 def test_ignores_damaged_command() -> None:
     stream = Stream([SMALL, SMALL])
     command, before = stream.build(), stream.dump()
