@@ -4,7 +4,8 @@ The history is written directly to the store of a stopped node, because real cha
 separate record with its own times. The tokens are the words and punctuation marks of this project's documentation.
 No passage repeats within a chat, and each chat is compressed on its own.
 
-A real node then packs the history and reclaims the space. The exit code is 1 if a goal is missed.
+A real node then packs the history and reclaims the space. The exit code is 1 if a goal is missed. With fewer than
+about 3,000 chats, fixed costs distort the results: up to 3 MB of Raft log, and the startup time of the new member.
 """
 
 import argparse
@@ -186,6 +187,8 @@ def measure_catch_up(leader: Server, chats: int) -> float:
     index = read_metric(leader, "raft_applied_index")
 
     def has_caught_up() -> bool:
+        if not process.running:
+            raise LoadError(f"the new member exited: {process.stderr[-2000:]}")
         try:
             return read_metric(member, "raft_applied_index") >= index
         except (OSError, IndexError):  # The member is still starting.
@@ -243,6 +246,7 @@ def pack_history(server: Server, chats: int) -> None:
     """Wait until a running node has packed every chat and reclaimed the space of the records."""
     elapsed_s = wait_for(lambda: read_metric(server, "packed_blocks_total") >= chats, "packing")
     report(f"an idle node packed {chats * CHAT_APPENDS / elapsed_s:,.0f} appends/s, for {elapsed_s:.0f} s")
+    report(f"the packer took {1000 * read_metric(server, 'packer_seconds_total') / chats:.1f} ms per chat")
     report(f"before the end of reclamation: {measure_reads(server, chats)[0]:.2f} ms of CPU to read a chat")
     with contextlib.suppress(LoadError):  # Files with little dead data are not compacted. They count as they are.
         wait_for(lambda: read_metric(server, "store_dead_bytes") == 0, "reclamation", RECLAIM_TIMEOUT_S)
@@ -253,9 +257,7 @@ def main() -> int:
     parser.add_argument("--chats", type=int, default=10_000, help="chats in the history (default %(default)s)")
     parser.add_argument("--load-seconds", type=float, default=600, help="time limit for loading (default %(default)s)")
     parser.add_argument("--rounds", type=int, default=3, help="rounds of live chats; 0 skips them (default 3)")
-    parser.add_argument(
-        "--seconds", type=float, default=30, help="length of a round; reclamation starts after 20 s (default 30)"
-    )
+    parser.add_argument("--seconds", type=float, default=15, help="length of a round (default %(default)s)")
     options = parser.parse_args()
     goals = {}
     with tempfile.TemporaryDirectory(prefix="packing-") as folder:
