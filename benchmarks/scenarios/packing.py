@@ -153,8 +153,11 @@ def wait_for_compactions(server: Server) -> None:
 def running_copy(server: Server, pack_after: str) -> Iterator[Server]:
     """Run a node on a temporary copy of a stopped node's data. Table files are immutable, so they are shared."""
 
-    def copy_file(source: str, target: str) -> object:
-        return os.link(source, target) if source.endswith(".sst") else shutil.copy(source, target)
+    def copy_file(source: str, target: str) -> None:
+        if source.endswith(".sst"):
+            os.link(source, target)
+        else:
+            shutil.copy(source, target)
 
     with tempfile.TemporaryDirectory(dir=server.folder) as folder:
         copy = Server(Path(folder), pack_after=pack_after)
