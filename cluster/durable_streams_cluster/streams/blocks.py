@@ -4,13 +4,13 @@ A block starts with the format byte, a CRC-32 of everything after it, and the st
 one Zstandard frame that holds ``_Columns`` as a MessagePack array.
 """
 
+import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from operator import add, sub
-from struct import Struct
 from typing import Annotated, NamedTuple
 from zlib import crc32
 
@@ -36,8 +36,8 @@ _MAX_MERGED_APPENDS = 250
 _ZSTD_LEVEL = 3
 
 _FORMAT_BYTE = bytes([7])  # The lower numbers are the record formats of ``storage.codecs``.
-_PREFIX = Struct(">cI")
-_RANGE = Struct(">QQ")
+_PREFIX = struct.Struct(">cI")
+_RANGE = struct.Struct(">QQ")
 _HEADER_BYTES = _PREFIX.size + _RANGE.size
 _MSGPACK_ARRAY_OF_FIVE = b"\x95"
 
@@ -104,7 +104,7 @@ class Block(msgspec.Struct, frozen=True):
     def _merge(self, first: int, last: int) -> Record:
         """Return the appends between two indexes of ``edges`` as one record."""
         base, start, end = self.edges[0], self.edges[first], self.edges[last]
-        boundaries = tuple(map((-start).__add__, self.edges[first + 1 : last])) if last > first + 1 else ()
+        boundaries = tuple([edge - start for edge in self.edges[first + 1 : last]])
         return Record(end, self.body[start - base : end - base], boundaries)
 
     def between(self, low: int, high: int) -> "Block":
@@ -122,7 +122,8 @@ def _deltas(values: Sequence[int]) -> list[int]:
 
 
 def _running_sums(deltas: Iterable[int], initial: int | None = None) -> Sequence[int]:
-    return array("q", list(accumulate(deltas, initial=initial)))
+    sums = list(accumulate(deltas, initial=initial))
+    return array("q", struct.Struct(f"{len(sums)}q").pack(*sums))  # The array itself converts integers more slowly.
 
 
 def encode_block(block: Block) -> bytes:
@@ -163,7 +164,7 @@ def decode_block(value: bytes) -> Block:
         edges, record_edges = _running_sums(columns.append_sizes, start), _running_sums(columns.appends_per_record, 0)
         cluster_ms = _running_sums(columns.cluster_ms_deltas)
         wall_ms = _running_sums(map(add, columns.cluster_ms_deltas, columns.clock_offset_deltas))
-    except (zstd.ZstdError, msgspec.DecodeError, OverflowError) as error:
+    except (zstd.ZstdError, msgspec.DecodeError, struct.error) as error:
         raise CorruptData(f"cannot decode block: {error}") from error
     if not (
         decompressor.eof
