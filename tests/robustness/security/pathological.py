@@ -147,6 +147,7 @@ def _values(field: Any) -> dict[str, Any]:
     else:
         values = {
             FieldDescriptor.CPPTYPE_BOOL: {"true": True},
+            FieldDescriptor.CPPTYPE_DOUBLE: {text: float(text) for text in ("nan", "inf", "-1e308", "1e308")},
             FieldDescriptor.CPPTYPE_ENUM: {"unknown": 2**31 - 1},
             FieldDescriptor.CPPTYPE_INT64: {"minimum": -(2**63), "maximum": 2**63 - 1},
             FieldDescriptor.CPPTYPE_UINT32: {"maximum": 2**32 - 1},
