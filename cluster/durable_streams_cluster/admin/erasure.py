@@ -15,6 +15,7 @@ from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.common.ids import Index
+from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
@@ -36,6 +37,7 @@ FOLLOWER_GRACE_FRACTION = 5 / 8
 """Up to this age, a leader keeps its log for a follower that is down, so that a restart does not cause a snapshot."""
 CALL_TIMEOUT_S = 8.0
 UNPIN_WAIT_S = 4.0
+UNPIN_POLL_S = 0.02
 
 AWAIT_UNPINS = Method("admin.await_unpins", int, int)
 """Takes the shard's number, and returns 0 once the shard's deleted forks pin no source on another shard."""
@@ -63,7 +65,10 @@ class Eraser:
         self._progress = ""
         try:
             self._last = msgspec.json.decode(self._file.read_bytes(), type=_Cycle)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except msgspec.DecodeError:
+            # A restore leaves the file empty. Deleted data may be of any age, so a cycle is due at once.
+            self._last = _Cycle(0)
+        except FileNotFoundError:
             # Count from the creation of the directory, so that restarts cannot postpone the first cycle.
             self._last = _Cycle(int((directory / "format").stat().st_mtime * 1000))
 
@@ -151,7 +156,12 @@ class PurgeRequester:
         """Commit a purge on every shard. A shard that fails does not affect the others."""
         shards = range(self._shards.slots.shard_count)
         # A cycle that started before an ``Unpin`` arrived would keep the data that the deleted fork inherited.
-        waits = await asyncio.gather(*(self._request(shard, AWAIT_UNPINS, UNPIN_WAIT_S + 1) for shard in shards))
+        # An ``Unpin`` can queue the next one on a shard that has already answered, so even a round that finds only
+        # empty outboxes does not prove that a cascade has ended. However, each round advances it by at least one level.
+        for _ in range(MAX_FORK_DEPTH if len(shards) > 1 else 1):
+            waits = await asyncio.gather(*(self._request(shard, AWAIT_UNPINS, UNPIN_WAIT_S + 1) for shard in shards))
+            if any(wait.error for wait in waits):
+                break
         purges = await asyncio.gather(*(self._request(shard, PURGE, CALL_TIMEOUT_S) for shard in shards))
         return PurgeResponse(shards=[wait if wait.error else purge for wait, purge in zip(waits, purges, strict=True)])
 
@@ -163,10 +173,10 @@ class PurgeRequester:
 
     async def _await_unpins(self, _shard: int) -> int:
         await self._group.read_barrier()
-        for _ in range(round(UNPIN_WAIT_S / POLL_S)):
+        for _ in range(round(UNPIN_WAIT_S / UNPIN_POLL_S)):
             if not self._group.view.queued_unpins(None, 1):
                 return 0
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(UNPIN_POLL_S)
         raise Unavailable("deleted forks still keep data on another shard, which is unavailable, busy or in a backup")
 
     async def _commit(self, _shard: int) -> int:

@@ -19,6 +19,7 @@ from durable_streams_cluster.common.errors import ConfigError, NewerBuildRequire
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage.data_dir import (
     CHECKPOINT_DIR,
+    ERASED_FILE,
     METADATA_FILES,
     RESTORE_DIR,
     DataDir,
@@ -180,13 +181,14 @@ def _recover_staged(staging_dir: Path, backup: Manifest, node: str, randrange: C
             f"the backup contains a corrupt store: {report.corruption}. Next step: restore another backup"
         )
     recover(report, randrange, node, RestorePoint(backup.id, max(shard.generation_floor for shard in backup.shards)))
+    write_file_atomic(staging_dir / ERASED_FILE, b"")  # The time of the last erasure cycle is unknown.
     write_file_atomic(staging_dir / _DONE_FILE, b"")
 
 
 def _move_into_place(directory: Path) -> StoredIdentity:
     """Move the staged files into the data directory, unless an interrupted restore has done so."""
     if (staging_dir := directory / RESTORE_DIR).exists():
-        names = ("identity", *(name for name in METADATA_FILES if name != "identity"), "db")
+        names = ("identity", *(name for name in METADATA_FILES if name != "identity"), ERASED_FILE, "db")
         remaining = [name for name in names if (staging_dir / name).exists()]
         _check_empty(directory, {*names} - {*remaining})
         for name in remaining:

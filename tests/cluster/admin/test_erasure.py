@@ -1,9 +1,14 @@
 """The purge request on several shards."""
 
+import asyncio
+from typing import Any
+
 import pytest
 
-from durable_streams_cluster.admin.erasure import PurgeRequester
-from durable_streams_cluster.streams.commands import Delete, Fork
+from durable_streams_cluster.admin.erasure import AWAIT_UNPINS, PurgeRequester
+from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
+from durable_streams_cluster.streams.commands import ConfirmUnpin, Delete, Fork
+from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_proto.v1.admin_pb2 import PurgeRequest, PurgeResponse
 from tests.support.sharded import Deployment, running_shards
 from tests.support.virtual_time_node import create
@@ -36,3 +41,32 @@ async def test_purge_runs_but_is_not_confirmed_while_deleted_fork_pins_its_sourc
         assert [shard.number for shard in response.shards] == [1, 0]
         assert "deleted forks" in response.shards[1].error
         assert [node.group.view.group_state().last_purge for node in deployment.shards] == [1, 1]
+
+
+async def test_purge_waits_for_longest_cascade_although_every_outbox_appears_empty(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with running_shards(2, background=False) as deployment:
+        nodes = deployment.shards
+        requesters = [PurgeRequester(node.group, node.calls) for node in nodes]
+        chain = [(nodes[depth % 2], deployment.path_on(depth % 2, f"s{depth}")) for depth in range(MAX_FORK_DEPTH + 1)]
+        fork = None
+        for node, path in chain:
+            assert isinstance(await node.local.submit(create(path, fork=fork)), Created)
+            fork = Fork(path, None, 0)
+        for node, path in chain:
+            await node.group.propose(Delete(path))
+        call = nodes[0].calls.call
+
+        async def deliver_then_call(shard: int, method: Any, request: Any, *, timeout_s: float) -> Any:
+            """Move the cascade to the other shard after that shard has answered, and before this one answers."""
+            if method is AWAIT_UNPINS and (unpins := nodes[shard].group.view.queued_unpins(None, 1)):
+                await asyncio.sleep(1)
+                await nodes[1 - shard].group.propose(unpins[0])
+                await nodes[shard].group.propose(ConfirmUnpin(unpins[0].fork_ref))
+            return await call(shard, method, request, timeout_s=timeout_s)
+
+        monkeypatch.setattr(nodes[0].calls, "call", deliver_then_call)
+        response = await requesters[0].purge(PurgeRequest())
+        assert [shard.number for shard in response.shards] == [1, 1]
+        assert [path for node, path in chain if node.group.view.find(path)] == []

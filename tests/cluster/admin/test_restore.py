@@ -4,6 +4,7 @@ import io
 import itertools
 import json
 import shutil
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -107,6 +108,24 @@ def test_restored_writer_lease_expires_with_its_final_message(backups: FileRepos
             stream.append(b"late")
 
 
+def test_restored_node_reports_overdue_erasure_until_its_first_cycle_ends(
+    backups: FileRepository, tmp_path: Path
+) -> None:
+    def erasure_age_s() -> float:
+        with urllib.request.urlopen(f"{server.ops_url}/metrics") as response:
+            lines = response.read().decode().splitlines()
+        return next(float(line.split()[-1]) for line in lines if line.startswith("durable_streams_erasure_age_seconds"))
+
+    server, deadline_s = Server(tmp_path), 7 * 24 * 3600
+    restore_backup(backups, tmp_path / "data")
+    with running(server):
+        assert erasure_age_s() > deadline_s
+        timeout_at = time.monotonic() + 90
+        while erasure_age_s() > deadline_s:
+            assert time.monotonic() < timeout_at, "no erasure cycle has completed"
+            time.sleep(0.2)
+
+
 def test_restores_older_backup_by_id(
     backups: FileRepository, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -151,7 +170,7 @@ def test_resumes_after_interruption_at_any_point(
     assert inspect_data_dir(data).corruption == ""
 
     original_rename = Path.rename
-    for stop in range(4):
+    for stop in range(5):
         data, renames = tmp_path / f"moved-{stop}", itertools.count()
 
         def rename(
