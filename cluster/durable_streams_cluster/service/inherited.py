@@ -19,6 +19,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unav
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
+from durable_streams_cluster.service.scan import is_stored_data_unchanged
 from durable_streams_cluster.service.segment_server import (
     QUERY_SEGMENT,
     Answer,
@@ -30,12 +31,13 @@ from durable_streams_cluster.service.segment_server import (
     Query,
     ReadRecords,
 )
+from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import forks, read
 from durable_streams_cluster.streams.commands import Fork, ResolvedFork
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.seek import CountResult
-from durable_streams_cluster.streams.view import Record, StreamView, estimate_memory, truncate_record
+from durable_streams_cluster.streams.view import Record, estimate_memory, truncate_record
 
 QUERY_TIMEOUT_S = 5.0
 """Time limit of a query, including its time in the queue."""
@@ -71,7 +73,7 @@ NO_INHERITED_RECORDS = InheritedRecords([], is_complete=True)
 class InheritedReader:
     """The client side of segment queries, with a cache of their answers."""
 
-    def __init__(self, view: StreamView, shards: ShardCalls, max_loaded_bytes: int) -> None:
+    def __init__(self, view: StreamReader, shards: ShardCalls, max_loaded_bytes: int) -> None:
         """Create the reader. ``max_loaded_bytes`` limits the fetched records of all unfinished pages."""
         self._view = view
         self._shards = shards
@@ -107,9 +109,15 @@ class InheritedReader:
             record = next(read.records(self._view, ref, meta, position), None)
             return meta.tail if record is None else truncate_record(record, 0).end
         segment = meta.inherited_at(position)
-        if segment.compacted_prefix is not None:
-            return segment.hi
-        return position + (await self._query(meta, segment, ReadRecords(position, segment.hi, 0, 1))).size
+        size = (await self._query(meta, segment, ReadRecords(position, segment.hi, 0, 1))).size
+        if segment.compacted_prefix is None:
+            return position + size
+        # Compaction leaves gaps between appends, so only the record itself tells where the next one ends.
+        if records := (await self._query(meta, segment, ReadRecords(position, segment.hi, size, 1))).records:
+            return records[0].end
+        if not is_stored_data_unchanged(self._view, ref, meta, segment.hi):
+            return segment.hi  # The caller detects the change too, and starts over.
+        return await self.append_end(ref, meta, segment.hi)
 
     async def byte_at(self, meta: StreamMeta, position: int) -> bytes:
         """Return the byte at ``position``, which is retained, before ``meta.remote_upto`` and not compacted."""

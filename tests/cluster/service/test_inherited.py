@@ -179,8 +179,7 @@ class History:
         positions = {*end_positions(whole), *(rng.randint(0, meta.tail + 1) for _ in range(4))}
         offsets = [meta.offset_at(position) for position in sorted(positions) if meta.generations]
         starts: list[ReadStart] = [START, OffsetSentinel.NOW, *offsets, *map(Since, self.times_ms)]
-        # A position in a compacted prefix on another shard is rounded up to the end of the prefix.
-        starts += [BytePosition(position) for position in sorted(positions) if position >= whole.compacted_upto]
+        starts += [BytePosition(position) for position in sorted(positions)]
         starts += [Tail(rng.randint(0, 12), before) for before in (None, None, None, *offsets)]
         for at in starts:
             max_bytes, limit = rng.choice([None, None, 1, 10, 30]), rng.choice([None, None, 1, 4])
@@ -262,6 +261,24 @@ async def test_returns_chain_that_alternates_between_shards_in_one_page() -> Non
         *_, path = await build_chain(deployment, (0, [b"a"]), (1, [b"b"]), (0, [b"c"]), (0, [b"d"]), (1, [b"e"]))
         page = await read_page(deployment.shards[1].local, path)
         assert (page.content, page.up_to_date) == (b"abcde", True)
+
+
+@pytest.mark.parametrize("shard", [0, 1], ids=["same shard", "other shard"])
+async def test_byte_position_in_compacted_prefix_resolves_to_end_of_next_append(shard: int) -> None:
+    async with running_shards(2, background=False) as deployment:
+        node, source = deployment.shards[0], deployment.path_on(0)
+        await node.local.submit(replace(create(source), content_type=JSON))
+        for _ in range(5):
+            await node.local.submit(Append(source, JSON, b"11", False, None, None))
+        ends = end_positions(await read_page(node.local, source))
+        kept = (CompactedRecord(ends[0], b"11", 0), CompactedRecord(ends[2], b"1", 0))
+        await node.group.propose(Compact(source, lookup(deployment, source)[0].id, 0, kept, ends[3]), 0)
+        path, streams = deployment.path_on(shard, "fork"), deployment.shards[shard].local
+        await streams.submit(replace(create(path, fork=Fork(source, None, 0)), content_type=None))
+        assert (await read_page(streams, path)).compacted_upto == ends[3]
+
+        found = [(await read_page(streams, path, BytePosition(end - 1))).next.position for end in ends]
+        assert found == [ends[0], ends[2], ends[2], ends[4], ends[4]]
 
 
 async def test_only_inherited_data_is_unavailable_while_ancestor_shard_is_down() -> None:
