@@ -1,12 +1,14 @@
 """Writer leases in the state machine: renewal, release, expiry and fencing."""
 
 import pytest
+from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import MAX_PRODUCER_LEASES
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams import outcomes as o
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.leases import find_lease
+from durable_streams_cluster.streams.usage import lease_bytes
 from tests.cluster.streams.harness import Machine
 
 TEXT = "text/plain"
@@ -151,6 +153,25 @@ def test_limits_block_neither_heartbeat_nor_final_message(machine: Machine, hold
     assert isinstance(machine.apply(c.RenewLease("s", holder, quota=quota)), o.LeaseRenewed)
     machine.apply(expiry_of(machine, holder))
     assert content(machine) == b"x!"
+
+
+@pytest.mark.parametrize(("holder", "close"), [(None, True), (HOLDER, True), (HOLDER, False)])
+@pytest.mark.parametrize("excess_bytes", [0, 10], ids=["at quota", "above quota"])
+def test_append_that_ends_lease_may_use_its_reserved_quota(
+    machine: Machine, holder: c.LeaseHolder | None, close: bool, excess_bytes: int
+) -> None:
+    start(machine, holder)
+    machine.apply(batch(0))
+    ref, meta = machine.lookup("s")
+    used_bytes, reserved = machine.store.usage("ann").stored_bytes, bytes(lease_bytes(meta.leases))
+    quota = c.AppendQuota(ref.id, used_bytes - excess_bytes)
+    last = replace(batch(1, reserved, close=close, release=not close), quota=quota)
+    other_writer = replace(last, body=b"x", close=False, release_lease=True, producer=c.Producer("q", 0, 0))
+    for rejected in (replace(batch(1), quota=quota), replace(last, body=reserved + b"x"), other_writer):
+        assert isinstance(machine.apply(rejected), o.QuotaExceeded)
+    assert isinstance(machine.apply(last), o.Appended)
+    assert machine.store.usage("ann").stored_bytes <= used_bytes
+    assert_no_lease_is_stored(machine)
 
 
 def test_abandoned_leases_cannot_extend_full_stream(machine: Machine) -> None:

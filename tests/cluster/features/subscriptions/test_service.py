@@ -20,6 +20,7 @@ from tests.cluster.features.subscriptions.harness import (
     webhook_spec,
 )
 from tests.support.divert import divert
+from tests.support.packing import pack
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -89,6 +90,25 @@ async def test_ack_ignores_stream_unlinked_after_claim() -> None:
         acks = [{"stream": path, "offset": await node.tail(path)} for path in ("x", "y")]
         assert await node.ack(grant, acks=acks) == (200, {"ok": True, "next_wake": False})
         assert await node.acked_offsets() == {"y": await node.tail("y")}
+
+
+async def test_acknowledges_and_delivers_packed_appends() -> None:
+    async with subscription_node() as node:
+        await node.write("wake")
+        await node.request("create", body=pull_spec())
+        await node.write("a/x", 11)
+        first = await node.tail("a/x")
+        await node.write("a/x", 22, 33)
+        tail = await node.tail("a/x")
+        await pack(node.world.driver.group, "a/x")
+
+        grant = await node.claim()
+        acks = [{"stream": "a/x", "offset": first}]
+        assert await node.ack(grant, acks=acks) == (200, {"ok": True, "next_wake": True})
+        grant = await node.claim()
+        assert [(stream["acked_offset"], stream["tail_offset"]) for stream in grant["streams"]] == [(first, tail)]
+        assert await node.ack(grant) == (200, {"ok": True, "next_wake": False})
+        assert await node.acked_offsets() == {"a/x": tail}
 
 
 async def test_limits_explicit_links(monkeypatch: pytest.MonkeyPatch) -> None:
