@@ -102,12 +102,18 @@ def check_blocks(data: bytes) -> None:
     # Give the damaged content a valid checksum, so that it reaches the decompressor and the checks of the columns.
     positions, columns = stored[5:21], zstd.decompress(stored[21:])
     for frame in (data, zstd.compress(data), zstd.compress(flip_bit(columns, noise % (8 * len(columns))))):
-        block = try_decode(blocks.decode_block, struct.pack(">BI", 7, crc32(positions + frame)) + positions + frame)
+        block = try_decode(decode_whole_block, struct.pack(">BI", 7, crc32(positions + frame)) + positions + frame)
         if block is not None:
             appends = [body for timed in block.records_after(0) for body in timed.record.load().appends]
             assert appends == [body for merged in block.merged_records(0) for body in merged.appends]
             assert all(appends)
             assert sum(map(len, appends)) == end
+
+
+def decode_whole_block(stored: bytes) -> blocks.Block:
+    block = blocks.decode_block(stored)
+    assert block.timing.wall_ms
+    return block
 
 
 def flip_bit(stored: bytes, bit: int) -> bytes:

@@ -522,17 +522,17 @@ class LocalStreamService:
         page = self._pages.get(key)
         if page is not None:
             return page
-        try:
-            # Discard a build that needs more than one slice, so that it holds nothing while it waits.
-            min_size = next(self._build_page(ref, meta, start, bounds, inherited)) or 0
-        except StopIteration as stop:  # The common case.
-            built: Page = stop.value
-            self._pages.put(key, built)
-            return built
         # Compacted records can be larger than the range that they cover.
         is_compacted = start.position < read.compacted_upto(self._view, ref, meta)
         size = bounds.max_bytes if is_compacted else min(bounds.max_bytes, meta.tail - start.position)
-        size = max(size, min_size)
+        if size <= SMALL_PAGE_BYTES or not meta.is_packed(start.position):
+            try:
+                # Discard a build that needs more than one slice, so that it holds nothing while it waits.
+                size = max(size, next(self._build_page(ref, meta, start, bounds, inherited)) or 0)
+            except StopIteration as stop:  # The common case.
+                built: Page = stop.value
+                self._pages.put(key, built)
+                return built
         if any(start.position < stream.packed_upto for _, stream, _ in read.local_ancestors(self._view, ref, meta)):
             size += MAX_BLOCK_MEMORY_BYTES  # A paused build holds its block, even if the cache has evicted it.
         slices = self._build_page(ref, meta, start, bounds, inherited)

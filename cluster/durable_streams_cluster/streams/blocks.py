@@ -8,7 +8,9 @@ import struct
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
 from itertools import accumulate
 from operator import add, sub
 from typing import Annotated, NamedTuple
@@ -40,32 +42,41 @@ _PREFIX = struct.Struct(">cI")
 _RANGE = struct.Struct(">QQ")
 _HEADER_BYTES = _PREFIX.size + _RANGE.size
 _MSGPACK_ARRAY_OF_FIVE = b"\x95"
+_INCONSISTENT = "cannot decode block: its columns are truncated or inconsistent"
 
 _Counts = Annotated[list[Annotated[int, msgspec.Meta(gt=0)]], msgspec.Meta(min_length=1, max_length=MAX_BLOCK_APPENDS)]
 
 
 class _Columns(NamedTuple):
     append_sizes: _Counts
-    appends_per_record: _Counts
-    cluster_ms_deltas: list[int]
-    clock_offset_deltas: list[int]
+    appends_per_record: msgspec.Raw
+    cluster_ms_deltas: msgspec.Raw
+    clock_offset_deltas: msgspec.Raw
     """The changes of wall time minus cluster time, which are nearly always 0."""
     body: bytes
 
 
 _decoder = msgspec.msgpack.Decoder(_Columns)
+_timing_decoder = msgspec.msgpack.Decoder(tuple[_Counts, list[int], list[int]])
 
 
-class Block(msgspec.Struct, frozen=True):
+class Timing(NamedTuple):
+    """The grouping of a block's appends into records, and the times of each record."""
+
+    record_edges: Sequence[int]
+    """The index in ``Block.edges`` of the start of the block, and then of the end of each record."""
+    cluster_ms: Sequence[int]
+    wall_ms: Sequence[int]
+
+
+@dataclass(frozen=True)
+class Block:
     """A decoded block. All positions are byte positions in the stream."""
 
     body: bytes
     edges: Sequence[int]
     """The start position of the block, and then the end position of each append."""
-    record_edges: Sequence[int]
-    """The index in ``edges`` of the start of the block, and then of the end of each record."""
-    cluster_ms: Sequence[int]
-    wall_ms: Sequence[int]
+    load_timing: Callable[[], Timing]
 
     @classmethod
     def from_records(cls, records: Sequence[TimedRecord]) -> "Block":
@@ -75,25 +86,32 @@ class Block(msgspec.Struct, frozen=True):
         for record in stored:
             edges += record.ends if record.boundaries else (record.end,)
             record_edges.append(len(edges) - 1)
-        return cls(b"".join(record.body for record in stored), edges, record_edges, cluster_ms, wall_ms)
+        return cls(
+            b"".join(record.body for record in stored), edges, partial(Timing, record_edges, cluster_ms, wall_ms)
+        )
+
+    @cached_property
+    def timing(self) -> Timing:
+        """The records and their times, which are decoded on demand because most reads do not need them."""
+        return self.load_timing()
 
     @property
     def memory_bytes(self) -> int:
         """An upper bound on the memory of a block that ``decode_block`` returned."""
-        return KIB + len(self.body) + 36 * len(self.edges)
+        return KIB + len(self.body) + 60 * len(self.edges)
 
     def record_index(self, position: int) -> int:
         """Return the index of the first record that ends after ``position``, or the number of records."""
-        return max(0, bisect_left(self.record_edges, bisect_right(self.edges, position)) - 1)
+        return max(0, bisect_left(self.timing.record_edges, bisect_right(self.edges, position)) - 1)
 
     def record(self, index: int) -> TimedRecord:
         """Return a record as it was stored before packing."""
-        record = self._merge(self.record_edges[index], self.record_edges[index + 1])
-        return TimedRecord(record, self.cluster_ms[index], self.wall_ms[index])
+        record_edges, cluster_ms, wall_ms = self.timing
+        return TimedRecord(self._merge(record_edges[index], record_edges[index + 1]), cluster_ms[index], wall_ms[index])
 
     def records_after(self, position: int) -> Iterator[TimedRecord]:
         """Iterate over the original records that end after ``position``."""
-        return map(self.record, range(self.record_index(position), len(self.wall_ms)))
+        return map(self.record, range(self.record_index(position), len(self.timing.wall_ms)))
 
     def merged_records(self, position: int) -> Iterator[Record]:
         """Yield the data after ``position`` as a few records of many appends, which is much faster to read."""
@@ -112,9 +130,10 @@ class Block(msgspec.Struct, frozen=True):
         first_edge, last_edge = bisect_right(self.edges, low), bisect_left(self.edges, high)
         first, last = self.record_index(low), self.record_index(high - 1) + 1
         edges = [low, *self.edges[first_edge:last_edge], high]
-        record_edges = [0, *(edge - first_edge + 1 for edge in self.record_edges[first + 1 : last]), len(edges) - 1]
+        record_edges, cluster_ms, wall_ms = self.timing
+        record_edges = [0, *(edge - first_edge + 1 for edge in record_edges[first + 1 : last]), len(edges) - 1]
         body = self.body[low - self.edges[0] : high - self.edges[0]]
-        return Block(body, edges, record_edges, self.cluster_ms[first:last], self.wall_ms[first:last])
+        return Block(body, edges, partial(Timing, record_edges, cluster_ms[first:last], wall_ms[first:last]))
 
 
 def _deltas(values: Sequence[int]) -> list[int]:
@@ -128,11 +147,12 @@ def _running_sums(deltas: Iterable[int], initial: int | None = None) -> Sequence
 
 def encode_block(block: Block) -> bytes:
     """Encode a block. The result may differ between versions of Zstandard."""
-    columns = _Columns(
+    record_edges, cluster_ms, wall_ms = block.timing
+    columns = (
         _deltas(block.edges),
-        _deltas(block.record_edges),
-        _deltas([0, *block.cluster_ms]),
-        _deltas([0, *map(sub, block.wall_ms, block.cluster_ms)]),
+        _deltas(record_edges),
+        _deltas([0, *cluster_ms]),
+        _deltas([0, *map(sub, wall_ms, cluster_ms)]),
         block.body,
     )
     compressor = zstd.ZstdCompressor(_ZSTD_LEVEL)
@@ -156,21 +176,26 @@ def block_range(value: bytes) -> tuple[int, int]:
 
 
 def decode_block(value: bytes) -> Block:
-    """Decode a block, or raise ``CorruptData``."""
+    """Decode a block, or raise ``CorruptData``. So can the first use of its ``timing``."""
     start, end = block_range(value)
     decompressor = zstd.ZstdDecompressor()
     try:
-        columns = _decoder.decode(decompressor.decompress(value[_HEADER_BYTES:], _MAX_DECOMPRESSED_BYTES))
-        edges, record_edges = _running_sums(columns.append_sizes, start), _running_sums(columns.appends_per_record, 0)
-        cluster_ms = _running_sums(columns.cluster_ms_deltas)
-        wall_ms = _running_sums(map(add, columns.cluster_ms_deltas, columns.clock_offset_deltas))
-    except (zstd.ZstdError, msgspec.DecodeError, struct.error) as error:
+        sizes, *timing, body = _decoder.decode(decompressor.decompress(value[_HEADER_BYTES:], _MAX_DECOMPRESSED_BYTES))
+        edges = _running_sums(sizes, start)
+    except (zstd.ZstdError, msgspec.DecodeError, struct.error, RecursionError) as error:
         raise CorruptData(f"cannot decode block: {error}") from error
-    if not (
-        decompressor.eof
-        and edges[-1] == end == start + len(columns.body)
-        and record_edges[-1] == len(columns.append_sizes)
-        and len(columns.appends_per_record) == len(cluster_ms) == len(columns.clock_offset_deltas)
-    ):
-        raise CorruptData("cannot decode block: its columns are truncated or inconsistent")
-    return Block(columns.body, edges, record_edges, cluster_ms, wall_ms)
+    if not (decompressor.eof and edges[-1] == end == start + len(body)):
+        raise CorruptData(_INCONSISTENT)
+    return Block(body, edges, partial(_decode_timing, msgspec.msgpack.encode(timing), len(sizes)))
+
+
+def _decode_timing(columns: bytes, append_count: int) -> Timing:
+    try:
+        counts, cluster_deltas, offset_deltas = _timing_decoder.decode(columns)
+        wall_deltas = map(add, cluster_deltas, offset_deltas)
+        timing = Timing(_running_sums(counts, 0), _running_sums(cluster_deltas), _running_sums(wall_deltas))
+    except (msgspec.DecodeError, struct.error) as error:
+        raise CorruptData(f"cannot decode block: {error}") from error
+    if not (timing.record_edges[-1] == append_count and len(counts) == len(cluster_deltas) == len(offset_deltas)):
+        raise CorruptData(_INCONSISTENT)
+    return timing

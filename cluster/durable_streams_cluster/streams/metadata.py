@@ -296,6 +296,10 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         size -= sum(min(gap.upto, position) - gap.after for gap in self.gaps if gap.after < position)
         return size + (self.compacted_prefix.size if self.compacted_prefix is not None else 0)
 
+    def is_packed(self, position: int) -> bool:
+        """Return whether the byte at ``position`` was packed into a block of this stream."""
+        return any(packed.after <= position < packed.upto for packed in self.packed)
+
     def descends_from(self, path: str) -> bool:
         """Return whether the stream is a direct or indirect fork of a stream that is or was at ``path``."""
         return self.parent is not None and hash_path(path) in self.parent.lineage

@@ -6,7 +6,7 @@ immutable, so the block remains correct for as long as none of them has been del
 
 from collections.abc import Generator, Sequence
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import KIB, RESERVED_PREFIX
 from durable_streams_cluster.streams import blocks
@@ -100,8 +100,8 @@ def _encode_and_verify(records: Sequence[TimedRecord]) -> Generator[None, None, 
     value = blocks.encode_block(block)
     yield
     # Comparing columns takes a fifth of the time of rebuilding each record.
-    body, *columns = astuple(blocks.decode_block(value))
-    if body != block.body or list(map(list, columns)) != list(map(list, astuple(block)[1:])):
+    expected, actual = ([it.body, *map(list, (it.edges, *it.timing))] for it in (block, blocks.decode_block(value)))
+    if actual != expected:
         raise AssertionError(f"a new block differs from the records that end at position {block.edges[-1]}")
     return value
 

@@ -98,7 +98,11 @@ def test_stops_at_range_limit_until_a_range_is_trimmed(monkeypatch: pytest.Monke
 
 def test_does_not_propose_block_that_differs_from_its_records(monkeypatch: pytest.MonkeyPatch) -> None:
     encode = blocks.encode_block
-    monkeypatch.setattr(blocks, "encode_block", lambda block: encode(replace(block, wall_ms=[0, 2])))
+
+    def encode_with_other_times(block: blocks.Block) -> bytes:
+        return encode(blocks.Block(block.body, block.edges, lambda: block.timing._replace(wall_ms=[0, 2])))
+
+    monkeypatch.setattr(blocks, "encode_block", encode_with_other_times)
     with pytest.raises(AssertionError, match="differs from the record"):
         Stream([SMALL, SMALL]).build()
 
