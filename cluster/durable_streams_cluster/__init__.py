@@ -18,6 +18,7 @@ here from lowest to highest. Each imports only lower layers; import-linter enfor
 - ``driver``: the asyncio loop that runs the replica and performs its I/O.
 - ``membership``: bootstrap, joining and membership changes.
 - ``service``: the node's implementation of ``api``, with expiry, retention and quotas.
+- ``cold_tier``: the upload of old data to a bucket, and the deletion of its garbage.
 - ``admin``: status, checkpoints, restore and offline recovery.
 - ``http_api``: the Durable Streams protocol as an ASGI application.
 - ``http_server``: the HTTP server and its connection limits.

@@ -87,7 +87,7 @@ class Eraser:
         while True:
             await self._wait("", lambda: self._is_due(START_FRACTION))
             cycle = _Cycle(self._clock.wall_ms(), self._group.view.group_state().last_purge)
-            await self._apply_deletions()
+            await self._apply_deletions(cycle.purge)
             await self._truncate_log()
             erasure = self._kv.start_erasure()
             while erasure.progress:
@@ -98,7 +98,7 @@ class Eraser:
             self._last = cycle
             log.info("erasure cycle complete", extra={"fields": {"seconds": round(self._age_s())}})
 
-    async def _apply_deletions(self) -> None:
+    async def _apply_deletions(self, purge: int) -> None:
         """Wait until this replica has deleted the keys of everything that is deleted or expired by now."""
         self._progress = "catching up with the leader"
         await self._group.read_barrier()
@@ -112,6 +112,8 @@ class Eraser:
                 previous = due
                 await asyncio.sleep(NEW_LEADER_GRACE_MS / 1000 + INTERVAL_S)
                 await self._group.read_barrier()
+        if purge > self._last.purge:
+            await self._wait("rewriting partly deleted blocks in the bucket", lambda: self._has_rewritten_blocks(purge))
         await self._wait("deleting the state that a snapshot replaced", lambda: not self._driver.has_stale_epochs)
 
     async def _truncate_log(self) -> None:
@@ -122,6 +124,10 @@ class Eraser:
         await self._wait("waiting for followers to catch up", lambda: not self._is_log_needed(keep_from))
         self._driver.compact_log(keep_from)
         await self._group.propose(Purge())  # The step that appends this entry also writes the deletion.
+
+    def _has_rewritten_blocks(self, purge: int) -> bool:
+        state = self._group.view.bucket_state()
+        return state.rewritten_purge >= purge or not state.live_objects
 
     def _is_log_needed(self, keep_from: Index) -> bool:
         return any(

@@ -8,6 +8,7 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
     ├── StorageFull       retryable        the disk is almost full
     ├── Unavailable       retryable        there is no leader, or this node is starting
     │   └── WrongShard                     the stream belongs to another shard
+    ├── DataLoss                           data is missing from the bucket, or damaged
     ├── ShuttingDown      retryable        this node is draining
     ├── OutcomeUnknown    maybe_applied    the operation may or may not have been applied
     ├── Unauthenticated                    credentials are missing or invalid
@@ -73,6 +74,10 @@ class Unavailable(ClusterError):
 
 class WrongShard(Unavailable):
     """The request reached a shard that does not own the stream's slot. Nothing was stored."""
+
+
+class DataLoss(ClusterError):
+    """Acknowledged data is missing from the bucket, or damaged. Unlike ``CorruptData``, this does not stop the node."""
 
 
 class ShuttingDown(ClusterError):

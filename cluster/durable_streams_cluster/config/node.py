@@ -26,7 +26,14 @@ from durable_streams_cluster.config.schema import (
 from durable_streams_cluster.config.server import HTTP_HELP, OPS_HELP, ServerConfig
 from durable_streams_cluster.config.sources import Values, resolve_arguments
 from durable_streams_cluster.config.tls import PeerTlsSettings
-from durable_streams_cluster.config.value_types import ADDRESS, SWITCH, int_between, parse_duration, split_list
+from durable_streams_cluster.config.value_types import (
+    ADDRESS,
+    SWITCH,
+    int_between,
+    optional,
+    parse_duration,
+    split_list,
+)
 from durable_streams_common.parsing import parse_host, parse_size
 
 _PUBLIC_HTTPS = "https://*:*"
@@ -55,6 +62,16 @@ def parse_node(text: str) -> NodeId:
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", text):
         raise ValueError(f"{text!r} is not a node name: at most 63 letters, digits, '.', '_' and '-'")
     return NodeId(text)
+
+
+def parse_bucket(text: str) -> str:
+    """Validate the location of a bucket, and return it without a trailing slash. Raises ValueError."""
+    if "://" in text and not re.fullmatch(r"s3://[A-Za-z0-9._-]+(/[A-Za-z0-9._=-]+)*/?", text):
+        raise ValueError(
+            "must be a directory or s3://BUCKET/PREFIX, with only letters, digits, '.', '_', '=' and '-' in each part; "
+            "put the endpoint into AWS_ENDPOINT_URL"
+        )
+    return text.rstrip("/") or text
 
 
 def _parse_machine(text: str) -> str:
@@ -204,6 +221,12 @@ class Config(ServerConfig):
     pack_after_s: float | None = GENERAL.setting(
         "pack-after", _PACK_AFTER, "1h", "age at which the leader packs appends into compressed blocks, or off"
     )
+    bucket: str | None = GENERAL.flag(
+        "bucket",
+        optional("URL", parse_bucket),
+        "",
+        "s3://BUCKET/PREFIX or a directory, to which appends move after pack-after; credentials come from AWS_*",
+    )
     webhooks: tuple[str, ...] = GENERAL.setting(
         "webhooks.allow",
         _WEBHOOKS,
@@ -231,6 +254,8 @@ class Config(ServerConfig):
             self.values.reject("data-dir", "must not be empty")
         if self.peer_tls is not None and self.peer_tls.ca is None:
             self.values.reject("tls.peer-ca", "is required: without it, any client could impersonate a node")
+        if self.bucket is not None and self.in_memory:
+            self.values.reject("bucket", "cannot be combined with --in-memory: every restart would abandon its objects")
         listeners = {key: getattr(self.listen, key) for key in LISTENERS}
         config = self._validate_listeners(listeners, has_peer_tls=self.peer_tls is not None)
         self._check_membership()

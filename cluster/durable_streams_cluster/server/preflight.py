@@ -3,11 +3,12 @@
 ``config check`` runs them, also next to a running server. They call the code that loads each file at startup.
 """
 
+import asyncio
 from pathlib import Path
 
 from durable_streams_client.transport.tls import Tls
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.host import shard_config
 from durable_streams_cluster.config.node import Config
@@ -16,7 +17,9 @@ from durable_streams_cluster.config.server import ServerConfig
 from durable_streams_cluster.membership.relocation import Relocation, is_relocated
 from durable_streams_cluster.routing.directory import build_mismatch_error
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
+from durable_streams_cluster.server.environment import open_bucket
 from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.storage.bucket import check_access
 from durable_streams_cluster.storage.data_dir import check_shard_count, check_writable, shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -25,8 +28,13 @@ from durable_streams_cluster.telemetry.tracing import create_span_factory
 
 
 def check_node(config: Config) -> None:
-    """Run :func:`check_files`, and :func:`check_identity` for each data directory."""
+    """Run :func:`check_files`, and :func:`check_identity` for each data directory. Also try the bucket."""
     check_files(config)
+    if config.bucket is not None:
+        try:
+            asyncio.run(check_access(open_bucket(config.bucket, Metrics())))
+        except Unavailable as error:
+            raise ConfigError(f"bucket: {error}") from None
     for process_config in _list_store_configs(config):
         if (identity := IdentityFile(Path(process_config.data_dir)).read()) is not None:
             check_identity(process_config, identity)

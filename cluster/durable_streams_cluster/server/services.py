@@ -18,6 +18,8 @@ from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls
+from durable_streams_cluster.cold_tier.ownership import Placement
+from durable_streams_cluster.cold_tier.tier import ColdTier, check_no_cold_data
 from durable_streams_cluster.common.errors import DiskUnresponsive
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
@@ -132,6 +134,7 @@ class NodeServices(Generic[F]):
         endpoint = self._endpoint = peering.endpoint if peering is not None else None
 
         rng = environment.rng
+        bucket = environment.open_bucket(config.bucket, metrics) if config.bucket is not None else None
         identity = ReplicaIdentity(
             node=stored_identity.node,
             initial_membership=stored_identity.initial_membership,
@@ -168,6 +171,7 @@ class NodeServices(Generic[F]):
                 authenticator=authenticator,
                 validators=[validator for feature in environment.features for validator in feature.append_validators],
                 shards=shards,
+                bucket=bucket,
             )
 
         sharded: ShardedNode | None = None
@@ -210,7 +214,20 @@ class NodeServices(Generic[F]):
         features = self.features = FeatureSet(feature.on_node(context) for feature in environment.features)
         broadcaster.subscribe(self, features.deliver)
         leader_tasks = dict(features.leader_tasks)
-        if config.pack_after_s is not None:
+        self.cold_tier = None
+        if bucket is not None:
+            self.cold_tier = ColdTier(
+                config=config,
+                group=driver.group,
+                bucket=bucket,
+                reader=local.cold,
+                cluster=stored_identity.cluster,
+                placement=partial(self._describe_placement, str(Path(config.data_dir).resolve())),
+                rng=rng,
+            )
+            metrics.register(self.cold_tier.collect_metrics)
+            leader_tasks |= self.cold_tier.leader_tasks
+        elif config.pack_after_s is not None:
             packer = Packer(driver.group, config.policies, config.pack_after_s)
             metrics.register(packer.collect_metrics)
             leader_tasks["packer"] = packer.run_round
@@ -223,6 +240,7 @@ class NodeServices(Generic[F]):
                 "broadcast-relay": BroadcastRelay(broadcaster, shards).run,
                 **({"sharding": sharded.run} if sharded is not None else {}),
                 **({"erasure": eraser.run} if eraser is not None else {}),
+                **({"cold-tier": self.cold_tier.run} if self.cold_tier is not None else {}),
                 **features.tasks,
             },
             leader_tasks=leader_tasks,
@@ -327,8 +345,11 @@ class NodeServices(Generic[F]):
         """Replay the log and accept HTTP requests. Return once there is a leader and the replica has caught up.
 
         Raises:
-            ConfigError: The HTTP address is unavailable, or the cluster has another shard number or shard count.
+            ConfigError: The HTTP address is unavailable, the cluster has another shard number or shard count, or the
+                bucket is wrong.
         """
+        if self.cold_tier is not None:
+            await self.cold_tier.check_access()
         if self.membership is not None:
             self.membership.start()
         await self.driver.start(self.local.expiry)
@@ -347,6 +368,10 @@ class NodeServices(Generic[F]):
             await self._wait_until_serving()
         # A node that has just joined learns only now which shard its cluster is.
         check_assignment(self.driver.group.view.group_state(), self._config.shard, self._config.shards)
+        if self.cold_tier is not None:
+            await self.cold_tier.check_url()
+        else:
+            check_no_cold_data(self.driver.group.view.bucket_state())
         self._has_caught_up = True
 
     async def _wait_until_serving(self) -> None:
@@ -404,6 +429,18 @@ class NodeServices(Generic[F]):
             except OSError as error:  # The next start retries.
                 fields = {"data_dir": self._config.data_dir, "error": str(error)}
                 log.warning("failed to record the feature level", extra={"fields": fields})
+
+    def _describe_placement(self, directory: str) -> Placement:
+        if self._endpoint is None:
+            return Placement("", directory, (), (), ())
+        transport, members = self._endpoint.transport, self.driver.status().membership.nodes
+        return Placement(
+            address=self._endpoint.address,
+            directory=directory,
+            peer_addresses=[str(address) for node, address in transport.addresses.items() if node in members],
+            connected_addresses=[str(address) for address in transport.advertised_addresses.values()],
+            moved_from=[str(address) for address in self._config.moved_from],
+        )
 
     def _end_live_reads(self) -> None:
         """End the live reads that depend on the local replica. Those of other shards continue."""

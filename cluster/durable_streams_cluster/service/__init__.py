@@ -18,6 +18,7 @@
 - ``prefixes``: measurement and deletion of the streams under a prefix, on top of any stream service.
 - ``retention``: trimming by size and age.
 - ``packer``: the selection and pacing of the packing of old records into blocks.
+- ``cold_reader``: downloads of the blocks that reads need from the bucket.
 - ``prefix_rewriter``: replacement of a stream's oldest records with compacted ones, for features that compact streams.
 - ``compaction_queue``: the scheduling of those compactions.
 - ``scan``: incremental scans over many streams, or over one large stream.

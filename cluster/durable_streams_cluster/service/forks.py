@@ -21,6 +21,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Generator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -29,6 +30,7 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
 from durable_streams_cluster.driver.admission import PathReserved, StaleForkPoint
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
+from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.fork_intents import IntentCoordinator, wait_for_intent
 from durable_streams_cluster.service.inherited import InheritedReader
 from durable_streams_cluster.streams import forks, intents
@@ -75,6 +77,7 @@ class ForkResolver:
         slots: SlotMap,
         coordinator: IntentCoordinator,
         inherited: InheritedReader,
+        cold: ColdReader,
         timeout_s: float,
     ) -> None:
         """Create the resolver. A write that waits longer than ``timeout_s`` fails without being proposed."""
@@ -82,6 +85,7 @@ class ForkResolver:
         self._slots = slots
         self._coordinator = coordinator
         self._inherited = inherited
+        self._cold = cold
         self._timeout_s = timeout_s
         self._probe_permits = asyncio.Semaphore(MAX_SEARCHES)
         self._search_permits = asyncio.Semaphore(MAX_SEARCHES)
@@ -205,7 +209,8 @@ class ForkResolver:
                     await wait_for_intent(view, path, queued_at_s)
                 self._check_timeout(queued_at_s)
                 needs_search = has_local_source and command.fork.offset is not None
-                resolved = await self._resolve(command, queued_at_s, pending) if needs_search else command
+                resolve = partial(self._resolve, command, queued_at_s, pending)
+                resolved = await self._cold.run(resolve) if needs_search else command
             finally:
                 self._group.release(size)
             try:

@@ -15,7 +15,7 @@ from functools import partial
 from typing import NamedTuple
 
 from durable_streams_cluster.api.shards import ShardCalls
-from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unavailable
+from durable_streams_cluster.common.errors import ClusterError, DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
@@ -209,6 +209,8 @@ class InheritedReader:
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S), self._queues[shard].permit(query.work_bytes):
                 answer = await self._shards.call(shard, QUERY_SEGMENT, query, timeout_s=QUERY_TIMEOUT_S)
+        except DataLoss:
+            raise
         except (ClusterError, TimeoutError) as error:  # A query stores nothing, so its outcome is never unknown.
             cause = str(error) or f"no answer within {QUERY_TIMEOUT_S:g} s"
             raise Unavailable(f"cannot read data that a fork inherits from shard {shard}: {cause}") from error

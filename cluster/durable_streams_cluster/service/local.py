@@ -43,7 +43,7 @@ from durable_streams_cluster.api.validation import BadRequest, validate_write_co
 from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.auth.authenticator import Authenticator
-from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
+from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
@@ -51,6 +51,7 @@ from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.backup_holds import BackupHolds
+from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.deferred_writes import DeferredWrites
 from durable_streams_cluster.service.expiry import ExpiryManager, LookupResult
 from durable_streams_cluster.service.fork_intents import IntentCoordinator
@@ -76,6 +77,8 @@ from durable_streams_cluster.service.segment_server import QUERY_SEGMENT, Segmen
 from durable_streams_cluster.service.stream_info import describe_listed_stream, describe_stream, estimate_row_bytes
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
+from durable_streams_cluster.storage.bucket import Bucket
+from durable_streams_cluster.storage.stream_reader import BlockMissing
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.blocks import MAX_BLOCK_MEMORY_BYTES
 from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, Create, Trim, WriteCommand
@@ -97,6 +100,9 @@ PAGE_CACHE_BUDGET_DIVISOR = 24
 
 INHERITED_BUDGET_DIVISOR = 8
 """The records that unfinished pages have fetched from other shards may use 1/N of the memory budget."""
+
+COLD_BUDGET_DIVISOR = 24
+"""The blocks that were downloaded from the bucket may use 1/N of the memory budget, and twice that under load."""
 
 LIST_SLICE = 32
 """Number of streams that a listing examines before it yields to the event loop."""
@@ -145,14 +151,16 @@ class LocalStreamService:
         authenticator: Authenticator | None,
         validators: Sequence[AppendValidator],
         shards: ShardCalls,
+        bucket: Bucket | None = None,
     ) -> None:
         """Create the service. ``authenticator`` supplies per-owner quotas; it is None if authentication is disabled."""
         self._group = group
         self._shards = shards
         self._limits = limits
         self._policies = policies
+        self.cold = ColdReader(group, bucket, limits.memory_budget // COLD_BUDGET_DIVISOR)
         self.inherited = InheritedReader(group.view, shards, limits.memory_budget // INHERITED_BUDGET_DIVISOR)
-        shards.serve(QUERY_SEGMENT, SegmentServer(group, self._read_barrier).answer)
+        shards.serve(QUERY_SEGMENT, SegmentServer(group, self.cold, self._read_barrier).answer)
         self.retention = RetentionManager(group, policies, self.inherited)
         self.leases = LeaseManager(group)
         self.expiry = ExpiryManager(group, policies, self.leases)
@@ -164,7 +172,9 @@ class LocalStreamService:
         self.fork_steps = ForkSteps()
         self._outbox = UnpinOutbox(group, shards, self.fork_steps)
         coordinator = IntentCoordinator(group, shards, self._outbox, self.fork_steps)
-        self._fork_resolver = ForkResolver(group, shards.slots, coordinator, self.inherited, limits.proposal_timeout_s)
+        self._fork_resolver = ForkResolver(
+            group, shards.slots, coordinator, self.inherited, self.cold, limits.proposal_timeout_s
+        )
         pins = PinManager(group, shards, self._fork_resolver, self._outbox, self.fork_steps)
         self.leader_tasks: dict[str, Task] = {"backup-holds": BackupHolds(group, shards).expire_holds}
         """The tasks of forks across shards, which the active leader must call periodically."""
@@ -251,8 +261,12 @@ class LocalStreamService:
         """Bind a trim to the stream at its path, and check its offset. Without a stream, applying the trim fails."""
         if needs_binding(command):
             command = cast("Trim", await bind())
-        lookup = await self.expiry.lookup(command.path)
-        return await self.retention.resolve_trim(command, *lookup) if isinstance(lookup, tuple) else command
+
+        async def check_offset() -> Trim:
+            lookup = await self.expiry.lookup(command.path)
+            return await self.retention.resolve_trim(command, *lookup) if isinstance(lookup, tuple) else command
+
+        return await self.cold.run(check_offset)
 
     def _validate(self, command: WriteCommand, size: int) -> WriteFuture:
         """Check a write against its prefix policy. Raises BadRequest if the policy rejects it."""
@@ -380,20 +394,34 @@ class LocalStreamService:
         try:
             lookup = await self.expiry.lookup(path, renew=True) if linearizable else self.expiry.lookup_local(path)
             bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes), limit)
-            for _ in range(MAX_ATTEMPTS):
-                page: Page | ReadRejected | _PendingPage | None
-                if isinstance(at, Tail | Since | BytePosition) or (isinstance(lookup, tuple) and lookup[1].inherited):
-                    page = await self._find_and_read(path, lookup, at, bounds)
-                elif callable(page := self._read_local(lookup, at, bounds)):
-                    page = await page()
-                if page is not None:
-                    return page
-                lookup = self.expiry.lookup_local(path)
-            raise Overloaded("cannot read the stream: it was trimmed or compacted during every attempt")
+            try:
+                return await self._read_page(path, lookup, at, bounds)
+            except BlockMissing:
+                pass
+            is_sequential = limit is None and isinstance(at, Offset | OffsetSentinel)
+            return await self.cold.run(
+                lambda: self._read_page(path, self.expiry.lookup_local(path), at, bounds),
+                bounds.max_bytes if is_sequential else 0,
+            )
         except SegmentLost as lost:
             return await self._explain_lost_segment(path, lookup, lost)
         except StorageError as error:
             raise self._group.fail(error) from error
+
+    async def _read_page(
+        self, path: str, lookup: LookupResult, at: ReadStart, bounds: PageBounds
+    ) -> Page | ReadRejected:
+        """Read a page, and start again if its records are removed meanwhile. Raises ``BlockMissing``."""
+        for _ in range(MAX_ATTEMPTS):
+            page: Page | ReadRejected | _PendingPage | None
+            if isinstance(at, Tail | Since | BytePosition) or (isinstance(lookup, tuple) and lookup[1].inherited):
+                page = await self._find_and_read(path, lookup, at, bounds)
+            elif callable(page := self._read_local(lookup, at, bounds)):
+                page = await page()
+            if page is not None:
+                return page
+            lookup = self.expiry.lookup_local(path)
+        raise Overloaded("cannot read the stream: it was trimmed or compacted during every attempt")
 
     async def _explain_lost_segment(self, path: str, before: LookupResult, lost: SegmentLost) -> ReadRejected:
         """Report lost data only if the fork still exists. Deleting a fork also releases its segments."""
@@ -451,7 +479,7 @@ class LocalStreamService:
         try:
             async with asyncio.timeout(CRLF_WAIT_S):
                 previous = await self.inherited.byte_at(meta, page.start.position - 1)
-        except (Unavailable, TimeoutError, SegmentLost):
+        except (Unavailable, DataLoss, TimeoutError, SegmentLost):
             return page  # Tailing must not depend on the other shard. At worst, SSE sends two line breaks for one.
         return replace(page, after_cr=True, encoded={}) if previous == b"\r" else page
 
@@ -465,6 +493,8 @@ class LocalStreamService:
                 return None
             bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes))
             page = self._read_local(lookup, at, bounds)
+        except BlockMissing:
+            return None
         except StorageError as error:
             raise self._group.fail(error) from error
         return None if callable(page) else page
@@ -533,6 +563,8 @@ class LocalStreamService:
                 built: Page = stop.value
                 self._pages.put(key, built)
                 return built
+        if bounds.limit is None and bounds.end is None and start.position + bounds.max_bytes < meta.tail:
+            self.cold.prefetch(ref, meta, start.position)
         if any(start.position < stream.packed_upto for _, stream, _ in read.local_ancestors(self._view, ref, meta)):
             size += MAX_BLOCK_MEMORY_BYTES  # A paused build holds its block, even if the cache has evicted it.
         slices = self._build_page(ref, meta, start, bounds, inherited)
@@ -615,7 +647,12 @@ class LocalStreamService:
         """Return whether this is a text stream whose byte before ``at`` is a carriage return on this shard."""
         if at.position <= max(meta.head, meta.remote_upto) or not _is_text(meta):
             return False
-        record = next(read.records(self._view, ref, meta, at.position - 1))
+        try:
+            record = next(read.records(self._view, ref, meta, at.position - 1))
+        except BlockMissing as miss:
+            # Tailing must not depend on the bucket. The answer can be wrong only at a fork point inside the block. At
+            # worst, SSE then sends two line breaks for one.
+            return miss.extent.ends_with_cr and miss.extent.block.end == at.position
         return record.between(record.start, record.start + 1).load().body == b"\r"
 
 

@@ -12,6 +12,7 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import TypeVar, cast
 
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.raft import DiskPressure
@@ -19,6 +20,7 @@ from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND, ProposalLimiter, StreamScanner
 from durable_streams_cluster.streams import packing
 from durable_streams_cluster.streams.commands import Pack
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter
 
 T = TypeVar("T")
@@ -85,22 +87,67 @@ class Pacer:
             await asyncio.sleep(max(0, self._resume_at_s - now_s))
             self._yield_at_s = self._now_s() + SLICE_S
 
+    def collect_metric(self) -> Metric:
+        """Return the total time of the work."""
+        work_help = (
+            "Event loop time of packing and uploads. A rate that stays above 0.07 means that there is a backlog."
+        )
+        return counter("packer_seconds", work_help, self.work_s)
 
-class Packer:
-    """The leader's task that replaces old records with compressed blocks."""
 
-    def __init__(self, group: GroupHandle, policies: Policies, pack_after_s: float) -> None:
+class StreamSelector:
+    """The source of the streams that may have old data to pack or to offload.
+
+    Attributes:
+        unfinished: The streams that were just processed and may have more old data.
+    """
+
+    def __init__(self, group: GroupHandle, policies: Policies, pack_after_s: float, pacer: Pacer) -> None:
         self._group = group
         self._policies = policies
         self._pack_after_ms = round(pack_after_s * 1000)
+        self._pacer = pacer
         self._queue: OrderedDict[str, int] = OrderedDict()
         """The streams with recent appends, and the cluster time (ms) at which each was queued, oldest first."""
         self._scanner = StreamScanner(group.view, [""])
-        self._pacer = Pacer(group.metrics)
-        self._unfinished: list[str] = []
-        """The streams that were just packed and may have more to pack."""
-        self._block_count = self._input_bytes = self._output_bytes = 0
+        self.unfinished: list[str] = []
         group.notifier.subscribe(self._on_change)
+
+    @property
+    def min_age_ms(self) -> int:
+        """The age at which a record is due."""
+        is_disk_low = self._group.disk_pressure > DiskPressure.NORMAL
+        return min(self._pack_after_ms, LOW_DISK_AGE_MS) if is_disk_low else self._pack_after_ms
+
+    def next_batch(self) -> Generator[None, None, Collection[str]]:
+        """Return the unfinished streams and, unless they are many, the due streams of the queue and of the scan."""
+        paths, self.unfinished = self.unfinished, []
+        if len(paths) <= STREAMS_PER_ROUND:
+            due_ms = self._group.cluster_time_ms() - self.min_age_ms // CHECKS_PER_AGE
+            due = takewhile(lambda path: self._queue[path] <= due_ms, self._queue)
+            for path in list(islice(due, STREAMS_PER_ROUND)):
+                del self._queue[path]
+                paths.append(path)
+            yield
+            paths += (path for path in self._scanner.next_batch() if path not in self._queue)
+        return dict.fromkeys(paths)
+
+    def is_eligible(self, path: str) -> bool:
+        """Return False for an internal stream, and for one whose blocks state compaction would soon replace."""
+        return not path.startswith(RESERVED_PREFIX) and self._policies.for_path(path).compact_state is None
+
+    def check_age(self, ref: StreamRef, meta: StreamMeta) -> tuple[int, bool]:
+        """Return the cluster time (ms) before which records are due, and whether the stream has a newer record.
+
+        Such a stream is queued again.
+        """
+        before_ms = self._group.cluster_time_ms() - self.min_age_ms
+        # ``meta.touched_at`` does not tell the time of the last append, because reads advance it too.
+        last_append = self._group.view.end_and_time(ref, meta.tail - 1)
+        is_active = last_append is not None and last_append[1] >= before_ms
+        if is_active:
+            self._enqueue(meta.path)
+        return before_ms, is_active
 
     def _on_change(self, paths: Collection[str], _appended: AppendedRecords) -> None:
         for path in paths:
@@ -112,20 +159,26 @@ class Packer:
         if len(self._queue) < MAX_QUEUED_STREAMS:
             self._queue.setdefault(path, self._group.cluster_time_ms())
 
+
+class Packer:
+    """The leader's task that replaces old records with compressed blocks."""
+
+    def __init__(self, group: GroupHandle, policies: Policies, pack_after_s: float) -> None:
+        self._group = group
+        self._pacer = Pacer(group.metrics)
+        self._selector = StreamSelector(group, policies, pack_after_s, self._pacer)
+        self._block_count = self._input_bytes = self._output_bytes = 0
+
     @property
     def _can_pack(self) -> bool:
         # A block takes space before its records are reclaimed, and the disk reserve must remain for deletions.
         return self._group.is_active_leader and self._group.disk_pressure < DiskPressure.HIGH
 
-    def _min_age_ms(self) -> int:
-        is_disk_low = self._group.disk_pressure > DiskPressure.NORMAL
-        return min(self._pack_after_ms, LOW_DISK_AGE_MS) if is_disk_low else self._pack_after_ms
-
     async def run_round(self) -> None:
         """Pack one block per stream in successive batches of streams, until a batch has nothing to pack."""
         while self._can_pack:
             proposals = ProposalLimiter()
-            for path in await self._pacer.run(self._next_batch()):
+            for path in await self._pacer.run(self._selector.next_batch()):
                 command = None
                 with self._group.supervisor.report_errors("packer", path=path):
                     command = await self._pacer.run(self._build(path))
@@ -140,21 +193,8 @@ class Packer:
                 await proposals.add(future)
                 await self._pacer.charge(APPLY_S)
             await proposals.drain()
-            if not self._unfinished:
+            if not self._selector.unfinished:
                 return
-
-    def _next_batch(self) -> Generator[None, None, Collection[str]]:
-        """Return the unfinished streams and, unless they are many, the due streams of the queue and of the scan."""
-        paths, self._unfinished = self._unfinished, []
-        if len(paths) <= STREAMS_PER_ROUND:
-            due_ms = self._group.cluster_time_ms() - self._min_age_ms() // CHECKS_PER_AGE
-            due = takewhile(lambda path: self._queue[path] <= due_ms, self._queue)
-            for path in list(islice(due, STREAMS_PER_ROUND)):
-                del self._queue[path]
-                paths.append(path)
-            yield
-            paths += (path for path in self._scanner.next_batch() if path not in self._queue)
-        return dict.fromkeys(paths)
 
     def _build(self, path: str) -> Generator[None, None, Pack | None]:
         """Return the stream's next ``Pack``, if one is due. Queue the stream again if it has recent appends."""
@@ -163,15 +203,9 @@ class Packer:
         if stream is None:
             return None
         ref, meta = stream
-        # State compaction would soon replace the blocks.
-        if not packing.is_packable(meta, min_bytes) or self._policies.for_path(path).compact_state is not None:
+        if not packing.is_packable(meta, min_bytes) or not self._selector.is_eligible(path):
             return None
-        before_ms = self._group.cluster_time_ms() - self._min_age_ms()
-        # ``meta.touched_at`` does not tell the time of the last append, because reads advance it too.
-        last_append = view.end_and_time(ref, meta.tail - 1)
-        is_active = last_append is not None and last_append[1] >= before_ms
-        if is_active:
-            self._enqueue(path)
+        before_ms, is_active = self._selector.check_age(ref, meta)
         return (yield from packing.build_pack(view, ref, meta, before_ms, min_bytes=min_bytes, only_full=is_active))
 
     def _is_stale(self, command: Pack) -> bool:
@@ -183,7 +217,7 @@ class Packer:
             stream = self._group.view.find_live(command.path)
             if stream is None or stream[1].packed_upto != command.end:
                 return  # The command failed or was stale.
-            self._unfinished.append(command.path)
+            self._selector.unfinished.append(command.path)
             if command.block:
                 self._block_count += 1
                 self._input_bytes += command.end - command.start
@@ -194,5 +228,4 @@ class Packer:
         yield counter("packed_blocks", "Blocks that this node packed as the leader.", self._block_count)
         yield counter("packed_input_bytes", "Bytes of stream data that this node packed.", self._input_bytes)
         yield counter("packed_output_bytes", "Compressed size of the blocks that this node packed.", self._output_bytes)
-        work_help = "Event loop time of the packer. A rate that stays above 0.07 means that it has a backlog."
-        yield counter("packer_seconds", work_help, self._pacer.work_s)
+        yield self._pacer.collect_metric()

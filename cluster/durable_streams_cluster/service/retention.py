@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
+from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.inherited import InheritedReader, SegmentLost
@@ -28,6 +28,7 @@ from durable_streams_cluster.service.scan import (
     is_stored_data_unchanged,
     run_slices,
 )
+from durable_streams_cluster.storage.stream_reader import WholeExtentView
 from durable_streams_cluster.streams import read, retention
 from durable_streams_cluster.streams.commands import Trim
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
@@ -49,6 +50,7 @@ class RetentionManager:
 
     def __init__(self, group: GroupHandle, policies: Policies, inherited: InheritedReader) -> None:
         self._group = group
+        self._whole_extents = WholeExtentView(group.view)
         self._inherited = inherited
         self._can_query_shards = True
         """False for the rest of a round after a failed query, so that a shard that is down delays it only once."""
@@ -87,6 +89,7 @@ class RetentionManager:
         Raises:
             BadRequest: The stream cannot be trimmed at this offset.
             Unavailable: The offset is in data that a fork inherits from a shard that does not answer.
+            BlockMissing: The offset is in a block that must be downloaded first.
         """
         if self._policies.for_path(command.path).compact_state is not None:
             raise BadRequest("path", "has the compact-state policy, so a trim would lose rows; append delete events")
@@ -146,7 +149,7 @@ class RetentionManager:
         view = self._group.view
         position = meta.head
         if policy.retain_bytes is not None:
-            position = retention.trim_position_by_size(view, ref, meta, policy.retain_bytes)
+            position = retention.trim_position_by_size(self._whole_extents, ref, meta, policy.retain_bytes)
             target = meta.tail - policy.retain_bytes
             if position < target < meta.remote_upto and retention.needs_trim(meta, policy.retain_bytes):
                 position = max(position, await self._last_inherited_boundary(meta, target))
@@ -163,7 +166,7 @@ class RetentionManager:
             try:
                 async with asyncio.timeout(QUERY_WAIT_S):
                     return await self._inherited.last_boundary(meta, position)
-            except (Unavailable, TimeoutError):
+            except (Unavailable, DataLoss, TimeoutError):
                 self._can_query_shards = False
             except SegmentLost:
                 pass
@@ -175,7 +178,7 @@ class RetentionManager:
         cached_head, oldest_ms = self._oldest_appends.get(ref, (-1, 0))
         is_cache_miss = cached_head != meta.head
         if is_cache_miss:
-            stored_ms = retention.oldest_append_ms(view, ref, meta)
+            stored_ms = retention.oldest_append_ms(self._whole_extents, ref, meta)
             if stored_ms is None:
                 return meta.head
             oldest_ms = stored_ms
@@ -186,7 +189,7 @@ class RetentionManager:
             await asyncio.sleep(0)
         if oldest_ms >= before_ms:
             return meta.head
-        search = retention.trim_position_by_age(view, ref, meta, before_ms)
+        search = retention.trim_position_by_age(self._whole_extents, ref, meta, before_ms)
         # The stream may be deleted, trimmed or compacted while this task yields.
         position = await run_slices(search, lambda: is_stored_data_unchanged(view, ref, meta))
         return meta.head if position is None else position

@@ -7,6 +7,7 @@ from typing import TypeVar, cast
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
@@ -118,28 +119,45 @@ class StreamScanner:
         return paths
 
 
+async def read_unchanged(
+    view: StreamReader, cold: ColdReader | None, ref: StreamRef, meta: StreamMeta, operation: Callable[[], T]
+) -> T:
+    """Return the result of an operation on a stream's records. ``cold`` may be None only for an internal stream.
+
+    Raises:
+        OperationAborted: The stream was deleted, trimmed or compacted since ``meta`` was read.
+        ClusterError: See ``ColdReader.run``.
+    """
+
+    async def attempt() -> T:
+        if not is_stored_data_unchanged(view, ref, meta):
+            raise OperationAborted("stream was deleted, trimmed or compacted")
+        return operation()
+
+    return await (attempt() if cold is None else cold.run(attempt))
+
+
 async def scan_appends(
-    view: StreamReader, ref: StreamRef, meta: StreamMeta, start: int, upto: int
+    view: StreamReader, ref: StreamRef, meta: StreamMeta, start: int, upto: int, cold: ColdReader | None = None
 ) -> AsyncIterator[tuple[int, bytes]]:
     """Yield the end position and body of each append between the byte positions ``start`` and ``upto``.
 
     Records are read in batches, so that no storage iterator stays open during a pause. An open iterator would keep
-    the store from freeing deleted data.
-
-    Raises:
-        OperationAborted: The stream was deleted, trimmed or compacted since ``meta`` was read.
+    the store from freeing deleted data. ``cold`` and the errors are as in ``read_unchanged``.
     """
-    while start < upto:
-        if not is_stored_data_unchanged(view, ref, meta):
-            raise OperationAborted("stream was deleted, trimmed or compacted")
+
+    def read_batch() -> list[Record]:
         size, batch = 0, list[Record]()
         for record in read.records(view, ref, meta, start):
             batch.append(record.load())
             size += record.size
-            start = record.end
-            if size >= READ_BATCH_BYTES or start >= upto:
+            if size >= READ_BATCH_BYTES or record.end >= upto:
                 break
-        for record in batch:
+        return batch
+
+    while start < upto:
+        for record in await read_unchanged(view, cold, ref, meta, read_batch):
+            start = record.end
             for end, body in zip(record.ends, record.appends, strict=True):
                 if end <= upto:
                     yield end, body

@@ -5,6 +5,7 @@ replica that has the segment answers without a read barrier, because committed r
 """
 
 from collections.abc import Awaitable, Callable, Generator
+from functools import partial
 from typing import assert_never
 
 import msgspec
@@ -14,6 +15,7 @@ from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.scan import run_slices
 from durable_streams_cluster.streams import forks, read, retention, seek
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
@@ -114,9 +116,10 @@ QUERY_SEGMENT = Method("service.query_segment", Query, Answer)
 class SegmentServer:
     """The handler of ``QUERY_SEGMENT``."""
 
-    def __init__(self, group: GroupHandle, read_barrier: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, group: GroupHandle, cold: ColdReader, read_barrier: Callable[[], Awaitable[None]]) -> None:
         self._group = group
         self._view = group.view
+        self._cold = cold
         self._read_barrier = read_barrier
         self._queue = WorkQueue(MAX_RUNNING)
         self._scans = forks.ScanCache()
@@ -126,18 +129,23 @@ class SegmentServer:
 
         Raises:
             Unavailable: This replica lacks the segment and cannot confirm that it is up to date.
+            ClusterError: See ``ColdReader.run``.
         """
         try:
             if self._find_segment(query) is None:
                 await self._read_barrier()
-            async with self._queue.permit(query.work_bytes):
-                if (meta := self._find_segment(query)) is None:
-                    return _MISSING
-                slices = self._run(query.segment.ref, meta, query.operation)
-                # Check before every slice: if the fork is deleted, its pin no longer protects the records.
-                return await run_slices(slices, lambda: self._find_segment(query) is not None) or _MISSING
+            window_bytes = query.work_bytes if isinstance(query.operation, ReadRecords) else 0
+            return await self._cold.run(partial(self._answer_in_slices, query), window_bytes)
         except StorageError as error:
             raise self._group.fail(error) from error
+
+    async def _answer_in_slices(self, query: Query) -> Answer:
+        async with self._queue.permit(query.work_bytes):
+            if (meta := self._find_segment(query)) is None:
+                return _MISSING
+            slices = self._run(query.segment.ref, meta, query.operation)
+            # Check before every slice: if the fork is deleted, its pin no longer protects the records.
+            return await run_slices(slices, lambda: self._find_segment(query) is not None) or _MISSING
 
     def _find_segment(self, query: Query) -> StreamMeta | None:
         """Return the ancestor's metadata with head and tail narrowed to the segment, or None if records are missing."""

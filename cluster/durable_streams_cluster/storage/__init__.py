@@ -10,6 +10,9 @@ Replicated state:
     ``stream_reader``: cached reads of committed streams.
     ``snapshot``: snapshot export, and removal of the state that a snapshot replaced.
 
+Bucket:
+    ``bucket``: the interface, and the encryption of blocks. ``object_store`` implements the interface.
+
 Data directory:
     ``data_dir``: layout, lock and format version.
     ``identity``: the directory's instance ID and cluster.

@@ -19,6 +19,7 @@ from durable_streams_cluster.common.limits import RECORD_CHUNK_BYTES
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership, entry_crc
 from durable_streams_cluster.streams.commands import Command, Create, Unpin
 from durable_streams_cluster.streams.metadata import StreamMeta
+from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
@@ -121,6 +122,14 @@ encode_pin: Callable[[ForkPin], bytes] = _encode
 decode_pin = _make_decoder(ForkPin, "pin")
 encode_unpin: Callable[[Unpin], bytes] = _encode
 decode_unpin = _make_decoder(Unpin, "outbox entry")
+encode_cold_extent: Callable[[ColdExtent], bytes] = _encode
+decode_cold_extent = _make_decoder(ColdExtent, "cold extent")
+encode_bucket_state: Callable[[BucketState], bytes] = _encode
+decode_bucket_state = _make_decoder(BucketState, "bucket state")
+encode_object_row: Callable[[ObjectRow], bytes] = _encode
+decode_object_row = _make_decoder(ObjectRow, "object row")
+encode_object_blocks: Callable[[list[BlockId]], bytes] = _encode
+decode_object_blocks = _make_decoder(list[BlockId], "block list of an object")
 encode_applied: Callable[[AppliedState], bytes] = _encode
 decode_applied = _make_decoder(AppliedState, "applied state")
 encode_session: Callable[[Session], bytes] = _encode

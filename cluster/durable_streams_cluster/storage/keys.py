@@ -30,6 +30,10 @@ Column family DATA:
 ``S`` slot epoch id ``R`` end:u64     record: consecutive appends up to position ``end`` (``codecs.encode_record``)
 ``S`` slot epoch id ``R`` end n:u32   chunk ``n`` of the body of a large record (``codecs.encode_chunks``)
 ``S`` slot epoch id ``X`` end:u64     extent: a block of packed records up to position ``end`` (``streams.blocks``)
+``S`` slot epoch id ``Y`` end:u64     cold extent: the location and key of a block (``codecs.encode_cold_extent``)
+``B`` epoch:u32                       the group's use of the bucket (``codecs.encode_bucket_state``)
+``D`` epoch:u32 number:u64            row of an object in the bucket (``codecs.encode_object_row``)
+``K`` epoch:u32 number:u64            list of that object's blocks (``codecs.encode_object_blocks``)
 ``A`` epoch:u32 owner                 storage usage of an owner (``codecs.encode_usage``)
 ``T`` epoch:u32 slot id producer      empty; index of writer leases
 ``F`` epoch:u32 slot path             intent of a fork whose source is on another shard (``codecs.encode_intent``)
@@ -76,6 +80,7 @@ _EXPIRY = Struct(">cQH4xIQ")
 _LEASE = Struct(">cIH4xQ")
 _SLOT = Struct(">cIH4x")
 _AUDIT = Struct(">cIQH4xQ")
+_OBJECT = Struct(">cIQ")
 _LISTING_SUFFIX = Struct(">c4xI")
 _LISTING_VALUE = Struct(">HQ")
 _U64 = Struct(">Q")
@@ -128,7 +133,7 @@ def _epoch_offset(key: bytes) -> int | None:
             return 7
         case b"W" | b"X":
             return 15
-        case b"A" | b"T" | b"F" | b"J" | b"U" | b"P" | b"Q":
+        case b"A" | b"T" | b"F" | b"J" | b"U" | b"P" | b"Q" | b"B" | b"D" | b"K":
             return 1
         case b"L":
             return len(key) - 4
@@ -302,6 +307,31 @@ def extent(slot: int, epoch: int, stream_id: int, end: int) -> bytes:
 def extent_range(slot: int, epoch: int, stream_id: int, *, after: int, upto: int) -> tuple[bytes, bytes]:
     """Return the half-open key range of a stream's blocks whose end position is in ``(after, upto]``."""
     return extent(slot, epoch, stream_id, after + 1), extent(slot, epoch, stream_id, upto + 1)
+
+
+def cold_extent(slot: int, epoch: int, stream_id: int, end: int) -> bytes:
+    """Return the key of the cold extent that ends at position ``end``."""
+    return _RECORD.pack(b"S", slot, epoch, stream_id, b"Y", end)
+
+
+def cold_extent_range(slot: int, epoch: int, stream_id: int, *, after: int, upto: int) -> tuple[bytes, bytes]:
+    """Return the half-open key range of a stream's cold extents whose end position is in ``(after, upto]``."""
+    return cold_extent(slot, epoch, stream_id, after + 1), cold_extent(slot, epoch, stream_id, upto + 1)
+
+
+def bucket_state(epoch: int) -> bytes:
+    """Return the key of the group's use of the bucket."""
+    return b"B" + _U32.pack(epoch)
+
+
+def object_row(epoch: int, number: int) -> bytes:
+    """Return the key of an object's row."""
+    return _OBJECT.pack(b"D", epoch, number)
+
+
+def object_blocks(epoch: int, number: int) -> bytes:
+    """Return the key of the list of an object's blocks."""
+    return _OBJECT.pack(b"K", epoch, number)
 
 
 def records_start(key: bytes) -> bytes:

@@ -7,14 +7,15 @@ from functools import partial
 from itertools import islice, starmap
 from typing import NamedTuple, TypeVar
 
-from durable_streams_cluster.common.errors import CorruptData
+from durable_streams_cluster.common.errors import CorruptData, Unavailable
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.streams.blocks import Block, decode_block
 from durable_streams_cluster.streams.commands import Create, Unpin
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, split_by_packing
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
+from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
@@ -44,9 +45,22 @@ MAX_STALE_ENTRIES = 10_000
 
 _DATA = ColumnFamily.DATA
 _MAX_POSITION = keys.MAX_U64 - 1
+_KEY_RANGES: Mapping[Tier, Callable[..., tuple[bytes, bytes]]] = {
+    Tier.RECORDS: keys.record_range,
+    Tier.BLOCKS: keys.extent_range,
+    Tier.BUCKET: keys.cold_extent_range,
+}
 
 K = TypeVar("K")
 V = TypeVar("V")
+
+
+class BlockMissing(Unavailable):
+    """A read needs a block that is in the bucket and not in ``StreamReader.cold_blocks``."""
+
+    def __init__(self, extent: ColdExtent) -> None:
+        super().__init__("cannot read old data: it has not been downloaded from the bucket")
+        self.extent = extent
 
 
 class ExpiryEntry(NamedTuple):
@@ -120,7 +134,7 @@ class _BlockCache:
 
 
 class StreamReader:
-    """A ``StreamView`` of the committed state."""
+    """A ``StreamView`` of the committed state. The methods that read records may raise ``BlockMissing``."""
 
     def __init__(self, kv: KvView) -> None:
         self._kv = kv
@@ -131,6 +145,8 @@ class StreamReader:
         self._metas: OrderedDict[StreamRef, StreamMeta] = OrderedDict()
         self._producers = _ProducerCache()
         self._blocks = _BlockCache()
+        self.cold_blocks: OrderedDict[bytes, bytes] = OrderedDict()
+        """The downloaded and decrypted blocks by their encryption key. ``service.cold_reader`` maintains them."""
         self._usages: OrderedDict[str, OwnerUsage] = OrderedDict()
         self.applied = self._load(keys.APPLIED_STATE, codecs.decode_applied) or AppliedState()
         self.on_lease_stored: Callable[[StreamRef], None] | None = None
@@ -278,6 +294,42 @@ class StreamReader:
         pairs = self._kv.scan(_DATA, start, end)
         return [(keys.usage_owner(key), codecs.decode_usage(value)) for key, value in islice(pairs, limit)]
 
+    def bucket_state(self) -> BucketState:
+        """Return the group's use of the bucket. It is not cached."""
+        return self._load(keys.bucket_state(self.epoch), codecs.decode_bucket_state) or BucketState()
+
+    def object_row(self, number: int) -> ObjectRow | None:
+        """Return the row of an object in the bucket, if any."""
+        return self._load(keys.object_row(self.epoch, number), codecs.decode_object_row)
+
+    def object_rows(self, first: int, *, is_backward: bool = False) -> Iterator[ObjectRow]:
+        """Iterate over the rows by number, starting at ``first``."""
+        low, high = (0, first + 1) if is_backward else (first, keys.MAX_U64)
+        start, end = keys.object_row(self.epoch, low), keys.object_row(self.epoch, high)
+        return (codecs.decode_object_row(value) for _, value in self._kv.scan(_DATA, start, end, reverse=is_backward))
+
+    def object_blocks(self, number: int) -> list[BlockId]:
+        """Return the blocks that were uploaded in an object, or none if it is retired."""
+        return self._load(keys.object_blocks(self.epoch, number), codecs.decode_object_blocks) or []
+
+    def extents(self, ref: StreamRef, position: int, *, is_backward: bool = False) -> Iterator[ColdExtent]:
+        """Iterate over the cold extents that end after byte ``position``, or backwards over the others."""
+        after, upto = (0, position) if is_backward else (position, _MAX_POSITION)
+        key_range = keys.cold_extent_range(ref.slot, self.epoch, ref.id, after=after, upto=upto)
+        return (codecs.decode_cold_extent(value) for _, value in self._kv.scan(_DATA, *key_range, reverse=is_backward))
+
+    def extent_at(self, ref: StreamRef, position: int) -> ColdExtent:
+        """Return the cold extent that holds the byte at ``position``, or raise ``CorruptData``."""
+        extent = next(self.extents(ref, position), None)
+        if extent is None or position < extent.start:
+            raise CorruptData(f"the cold extent at position {position} of stream {ref.id} is missing")
+        return extent
+
+    def find_extent(self, ref: StreamRef, position: int) -> ColdExtent | None:
+        """Return the first cold extent that ends after byte ``position``, if any."""
+        meta = self.meta(ref)
+        return next(self.extents(ref, position), None) if meta is not None and position < meta.cold_upto else None
+
     def records_after(self, ref: StreamRef, position: int, *, whole: bool = False) -> Iterator[StoredRecord]:
         """Iterate over the records stored under ``ref`` (not inherited ones) that end after byte ``position``.
 
@@ -313,15 +365,15 @@ class StreamReader:
     def _scan_from(self, ref: StreamRef, position: int) -> Iterator[tuple[int, bytes | Block]]:
         """Yield each encoded record and each block that ends after ``position``, with its end position.
 
-        The caller may pause while records are packed. Each scan of the store reads a snapshot, and the metadata that
-        selects its keys is read at the same moment. A block may repeat a large record that was cut and packed during
-        the pause, so the caller must track its position.
+        The caller may pause while data is packed or offloaded. Each scan of the store reads a snapshot, and the
+        metadata that selects its keys is read at the same moment. A block may repeat a large record that was cut and
+        packed during the pause, so the caller must track its position.
         """
         while position < _MAX_POSITION:
             meta = self.meta(ref)
-            after, position, is_packed = split_by_packing(meta, position, _MAX_POSITION)[0]
-            if meta is not None and is_packed:
-                yield from self._scan_blocks(ref, meta, after, position)
+            after, position, tier = split_by_tier(meta, position, _MAX_POSITION)[0]
+            if meta is not None and tier is not Tier.RECORDS:
+                yield from self._scan_blocks(ref, meta, after, position, tier)
                 continue
             key_range = keys.record_range(ref.slot, self.epoch, ref.id, after=after, upto=position)
             for key, value in self._kv.scan(_DATA, *key_range):
@@ -331,17 +383,29 @@ class StreamReader:
                     position = end
                     break
 
-    def _scan_blocks(self, ref: StreamRef, meta: StreamMeta, after: int, upto: int) -> Iterator[tuple[int, Block]]:
-        """Yield the blocks from ``after`` to the end of a packed range. Raise ``CorruptData`` if one is missing."""
-        key_range = keys.extent_range(ref.slot, self.epoch, ref.id, after=after, upto=upto)
+    def _scan_blocks(
+        self, ref: StreamRef, meta: StreamMeta, after: int, upto: int, tier: Tier
+    ) -> Iterator[tuple[int, Block]]:
+        """Yield the blocks from ``after`` to the end of a tier's range. Raise ``CorruptData`` if one is missing."""
+        key_range = _KEY_RANGES[tier](ref.slot, self.epoch, ref.id, after=after, upto=upto)
         for key, value in self._kv.scan(_DATA, *key_range):
-            block = self._blocks.decode(keys.record_end(key), value)
+            block = self._decode_block(keys.record_end(key), value, tier)
             if meta.stored_bytes_upto(block.edges[0]) > meta.stored_bytes_upto(after):
                 break
             after = block.edges[-1]
             yield after, block
         if meta.stored_bytes_upto(upto) > meta.stored_bytes_upto(after):
             raise CorruptData(f"a block after position {after} of stream {ref.id} is missing")
+
+    def _decode_block(self, end: int, value: bytes, tier: Tier) -> Block:
+        """Return the block of the extent that is stored under position ``end``, without its deleted parts."""
+        if tier is Tier.BLOCKS:
+            return self._blocks.decode(end, value)
+        extent = codecs.decode_cold_extent(value)
+        if (encoded := self.cold_blocks.get(extent.key)) is None:
+            raise BlockMissing(extent)
+        block = self._blocks.decode(extent.block.end, encoded)
+        return block.between(extent.start, end) if extent.is_cut else block
 
     def _decode_record(self, ref: StreamRef, end: int, value: bytes) -> StoredRecord:
         if not codecs.is_chunked_record(value):
@@ -362,40 +426,56 @@ class StreamReader:
         return b"".join(parts)
 
     def _read_remainder(self, ref: StreamRef, low: int, high: int) -> bytes:
-        """Return a part of a chunked record that ``DropRecords`` has cut since the caller found it."""
-        record = next(self.records_after(ref, low, whole=True), None)
-        if record is None or low < record.start or record.end < high:
-            raise CorruptData(f"the chunked record at position {low} of stream {ref.id} is missing")
-        return record.between(low, high).load().body
+        """Return a part of a chunked record that was cut or offloaded since the caller found it."""
+        parts = []
+        for record in self.records_after(ref, low):
+            if low < record.start:
+                break
+            parts.append(record.between(low, high).load().body)
+            if (low := record.end) >= high:
+                return b"".join(parts)
+        raise CorruptData(f"the chunked record at position {low} of stream {ref.id} is missing")
 
     def records_before(self, ref: StreamRef, position: int) -> Iterator[StoredRecord]:
         """Iterate backwards over the stream's own records, from the first that ends at or after byte ``position``.
 
         If there is no such record, start at the last one.
         """
-        for end, value in self._scan_back_from(ref, self._first_end(ref, position) or position):
-            if isinstance(value, bytes):
+        for end, value, tier in self._scan_back_from(ref, self._first_end(ref, position) or position):
+            if tier is Tier.RECORDS:
                 record = self._decode_record(ref, end, value)
                 position = record.start
                 yield record
             else:
-                for index in range(value.record_index(min(position, end) - 1), -1, -1):
-                    yield value.record(index).record
+                block = self._decode_block(end, value, tier)
+                for index in range(block.record_index(min(position, end) - 1), -1, -1):
+                    yield block.record(index).record
+                position = block.edges[0]
 
-    def _scan_back_from(self, ref: StreamRef, position: int) -> Iterator[tuple[int, bytes | Block]]:
-        """Like ``_scan_from``, but go backwards over the records and blocks that end at or before ``position``."""
+    def _scan_back_from(self, ref: StreamRef, position: int) -> Iterator[tuple[int, bytes, Tier]]:
+        """Like ``_scan_from``, but go backwards over the records and extents that end at or before ``position``."""
         while position > 0:
-            position, upto, is_packed = split_by_packing(self.meta(ref), 0, position)[-1]
-            key_at = partial(keys.extent if is_packed else keys.record, ref.slot, self.epoch, ref.id)
-            for key, value in self._kv.scan(_DATA, key_at(position + 1), keys.chunk(key_at(upto), 0), reverse=True):
+            position, upto, tier = split_by_tier(self.meta(ref), 0, position)[-1]
+            start, _ = key_range = _KEY_RANGES[tier](ref.slot, self.epoch, ref.id, after=position, upto=upto - 1)
+            for key, value in self._kv.scan(_DATA, start, keys.chunk(key_range[1], 0), reverse=True):
                 end = keys.record_end(key)
                 if keys.is_chunk(key):  # Seek past the other chunks, because the scan would read them.
                     position = self._first_end(ref, end) or end  # The record may be inside a block by now.
                     break
-                yield end, self._blocks.decode(end, value) if is_packed else value
+                yield end, value, tier
+            else:
+                extent = self.find_extent(ref, position) if position else None
+                if extent is not None and extent.start < position:  # It was offloaded during a pause.
+                    position = extent.end
 
-    def record_time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
-        """Return the extent and wall time of the stream's first own record that ends after byte ``position``."""
+    def record_time_after(self, ref: StreamRef, position: int, unix_ms: int | None = None) -> RecordTime | None:
+        """Return the range and wall time of the stream's first own record that ends after byte ``position``.
+
+        A cold extent counts as one record if all its records are on the same side of ``unix_ms``.
+        """
+        extent = self.find_extent(ref, position)
+        if extent is not None and unix_ms is not None and not extent.first_wall_ms < unix_ms <= extent.last_wall_ms:
+            return RecordTime(extent.end, extent.end - extent.start, extent.last_wall_ms)
         for record, _, wall_ms in self.timed_records(ref, position):
             return RecordTime(record.end, record.size, wall_ms)
         return None
@@ -411,9 +491,9 @@ class StreamReader:
 
     def _first_end(self, ref: StreamRef, position: int) -> int | None:
         """Return the first end of a stored record or block at or after ``position``, or None."""
-        for after, upto, is_packed in split_by_packing(self.meta(ref), position - 1, _MAX_POSITION):
-            key_range = keys.extent_range if is_packed else keys.record_range
-            if key := self._kv.first_key(_DATA, *key_range(ref.slot, self.epoch, ref.id, after=after, upto=upto)):
+        for after, upto, tier in split_by_tier(self.meta(ref), position - 1, _MAX_POSITION):
+            key_range = _KEY_RANGES[tier](ref.slot, self.epoch, ref.id, after=after, upto=upto)
+            if key := self._kv.first_key(_DATA, *key_range):
                 return keys.record_end(key)
         return None
 
@@ -428,7 +508,11 @@ class StreamReader:
         index = bisect_right(ends, position)
         if index:
             return ends[index - 1]
-        return next((end for end, _ in self._scan_back_from(ref, position)), None)
+        return self.last_stored_end(ref, position)
+
+    def last_stored_end(self, ref: StreamRef, position: int) -> int | None:
+        """Return the last end of a record or an extent at or before ``position``, or None."""
+        return next((end for end, _, _ in self._scan_back_from(ref, position)), None)
 
     def end_and_time(self, ref: StreamRef, position: int) -> tuple[int, int] | None:
         """Return the end position and cluster time (ms) of the first own append that ends after ``position``."""
@@ -511,6 +595,27 @@ class StreamReader:
             if len(entries) >= limit:
                 break
         return entries
+
+
+class WholeExtentView:
+    """A ``RetentionView`` in which each cold extent counts as one append, so that retention needs no download."""
+
+    def __init__(self, reader: StreamReader) -> None:
+        self._reader = reader
+
+    def meta(self, ref: StreamRef) -> StreamMeta | None:
+        """Return a stream's metadata."""
+        return self._reader.meta(ref)
+
+    def last_end(self, ref: StreamRef, position: int) -> int | None:
+        """Return the last end position of an append or a cold extent at or before ``position``, or None."""
+        is_cold = self._reader.find_extent(ref, position) is not None
+        return self._reader.last_stored_end(ref, position) if is_cold else self._reader.last_end(ref, position)
+
+    def end_and_time(self, ref: StreamRef, position: int) -> tuple[int, int] | None:
+        """Return the end position and cluster time (ms) of the append or cold extent that ends after ``position``."""
+        extent = self._reader.find_extent(ref, position)
+        return self._reader.end_and_time(ref, position) if extent is None else (extent.end, extent.last_cluster_ms)
 
 
 def _cache_put(cache: "OrderedDict[K, V]", key: K, value: V) -> V:

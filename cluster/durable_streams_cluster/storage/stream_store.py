@@ -23,15 +23,18 @@ from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.blocks import Block, block_range, decode_block, encode_block
 from durable_streams_cluster.streams.commands import Create
-from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, split_by_packing
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
+from durable_streams_cluster.streams.objects import BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
+    BucketWrite,
     DequeueUnpin,
     DropForkPoint,
     DropIntent,
     DropLease,
+    DropObject,
     DropPin,
     DropPrefix,
     DropProducers,
@@ -42,12 +45,16 @@ from durable_streams_cluster.streams.view import (
     ForkWrite,
     GroupState,
     MoveExpiry,
+    MoveToBucket,
     PutBlock,
+    PutBucketState,
+    PutExtent,
     PutForkPoint,
     PutGroup,
     PutIntent,
     PutLease,
     PutMeta,
+    PutObject,
     PutPath,
     PutPin,
     PutProducer,
@@ -99,9 +106,11 @@ class StreamStore:
         """The staged records and remainders in order, including those that were cut or deleted later in the batch."""
         self._blocks: dict[StreamRef, list[PutBlock]] = {}
         """The staged blocks in order, including those that were cut or deleted later in the batch."""
+        self._extents: dict[StreamRef, list[ColdExtent]] = {}
+        """The staged cold extents in order, including those that were cut or deleted later in the batch."""
         self._usages: dict[str, OwnerUsage] = {}
-        self._fork_values: dict[bytes, bytes | None] = {}
-        """The staged intents, pins, fork points and outbox entries by key. None marks a deletion."""
+        self._keyed_values: dict[bytes, bytes | None] = {}
+        """The staged values of ``ForkWrite`` and ``BucketWrite`` operations by key. None marks a deletion."""
 
     # ------------------------------------------------------------------------------------------------- StreamView
 
@@ -139,24 +148,24 @@ class StreamStore:
         """Return the intent that reserves ``path``, if any."""
         if not self._applied.group.intents:
             return None
-        value = self._fork_value(keys.intent(self.slot_of(path), self._epoch, path))
+        value = self._keyed_value(keys.intent(self.slot_of(path), self._epoch, path))
         return codecs.decode_intent(value) if value is not None else None
 
     def intent_request(self, ref: StreamRef) -> Create:
         """Return the command that stored an existing intent."""
-        return codecs.decode_create(self._fork_value(keys.intent_request(ref.slot, self._epoch, ref.id)) or b"")
+        return codecs.decode_create(self._keyed_value(keys.intent_request(ref.slot, self._epoch, ref.id)) or b"")
 
     def pin(self, source_slot: int, fork_id: int) -> ForkPin | None:
         """Return the pin of a fork on another shard, if any."""
-        value = self._fork_value(keys.pin(source_slot, self._epoch, fork_id))
+        value = self._keyed_value(keys.pin(source_slot, self._epoch, fork_id))
         return codecs.decode_pin(value) if value is not None else None
 
     def pinned_upto(self, ref: StreamRef, without_fork_id: int) -> int:
         """Return the highest ``ForkParent.pinned_upto`` of a stream's other forks, or 0."""
-        return self.committed.pinned_upto(ref, without_fork_id, self._fork_values)
+        return self.committed.pinned_upto(ref, without_fork_id, self._keyed_values)
 
-    def _fork_value(self, key: bytes) -> bytes | None:
-        return self._fork_values[key] if key in self._fork_values else self._kv.get(_DATA, key)
+    def _keyed_value(self, key: bytes) -> bytes | None:
+        return self._keyed_values[key] if key in self._keyed_values else self._kv.get(_DATA, key)
 
     def usage(self, owner: str) -> OwnerUsage:
         """Return the storage usage of an owner."""
@@ -173,9 +182,31 @@ class StreamStore:
         return chain(self.committed.records_after(ref, position, whole=whole), staged)
 
     def record_ends_at(self, ref: StreamRef, position: int) -> bool:
-        """Return whether one of the stream's own appends ends exactly at ``position``."""
+        """Return whether one of the stream's own appends ends exactly at ``position``.
+
+        The answer is True for any position in the bucket, because applying a command must not depend on a download.
+        """
+        if (meta := self.meta(ref)) is not None and 0 < position <= meta.cold_upto:
+            return True
         staged = any(record.ends_at(position) for record in self._records.get(ref, ()))
         return staged or self.committed.record_ends_at(ref, position)
+
+    def bucket_state(self) -> BucketState:
+        """Return the group's use of the bucket."""
+        value = self._keyed_value(keys.bucket_state(self._epoch))
+        return codecs.decode_bucket_state(value) if value is not None else BucketState()
+
+    def object_row(self, number: int) -> ObjectRow | None:
+        """Return the row of an object in the bucket, if any."""
+        value = self._keyed_value(keys.object_row(self._epoch, number))
+        return codecs.decode_object_row(value) if value is not None else None
+
+    def extent_at(self, ref: StreamRef, position: int) -> ColdExtent:
+        """Return the cold extent that holds the byte at ``position``, which must not have been deleted."""
+        for staged in reversed(self._extents.get(ref, ())):
+            if staged.start <= position < staged.end:
+                return staged
+        return self.committed.extent_at(ref, position)
 
     # ---------------------------------------------------------------------------------------------------- Staging
 
@@ -221,6 +252,11 @@ class StreamStore:
                 # Staged records stay in ``_records``, from which later commands and live readers get them.
                 self._delete_records(batch, ref, after, upto)
                 self._put_block(batch, write)
+            case MoveToBucket(extent):
+                self._delete_data(batch, extent.block.ref, extent.start, extent.end)  # Staged records stay, as above.
+                self._put_extent(batch, extent)
+            case PutExtent(extent):
+                self._put_extent(batch, extent)
             case DropPrefix(ref, size):
                 start, end = keys.stream_range(ref.slot, self._epoch, ref.id)
                 _delete_range(self._kv, batch, start, end, size, has_staged_records=ref in self._records)
@@ -257,8 +293,8 @@ class StreamStore:
             case PutRecord() | PutMeta() | PutProducer():
                 raise AssertionError("stage() handles the writes of an append")
             case _:
-                for key, encoded in _encode_fork_write(write, self._epoch).items():
-                    self._fork_values[key] = encoded
+                for key, encoded in _encode_keyed_write(write, self._epoch).items():
+                    self._keyed_values[key] = encoded
                     _put_or_delete(batch, key, encoded)
 
     def sessions(self) -> dict[int, Session]:
@@ -314,8 +350,10 @@ class StreamStore:
         if committed.epoch != self._epoch:
             committed.switch_epoch(self._epoch)
         committed.applied = self._applied
-        if self._fork_values:
-            self._fork_values.clear()
+        if self._keyed_values:
+            self._keyed_values.clear()
+        if self._extents:
+            self._extents.clear()
         if self._metas or self._paths or self._producers or self._records:
             committed.update_caches(self._paths, self._metas, self._producers, self._usages)
             for staged in (self._paths, self._metas, self._user_metadata, self._producers, self._usages):
@@ -341,7 +379,7 @@ class StreamStore:
     def _drop(self, batch: WriteBatch, ref: StreamRef, meta: StreamMeta) -> None:
         if meta.user_metadata_bytes:  # The key may be in this batch, where the scan of drop_stream would miss it.
             self._stage(batch, PutUserMetadata(ref, None))
-        has_staged_records = ref in self._records or ref in self._blocks
+        has_staged_records = ref in self._records or ref in self._blocks or ref in self._extents
         drop_stream(self._kv, batch, self._epoch, ref, meta, has_staged_records=has_staged_records)
         if meta.owner is not None:
             self._update_usage(meta.owner, ref, None)
@@ -371,6 +409,20 @@ class StreamStore:
         for block, low, high in ((first, first.edges[0], after), (last, upto, last.edges[-1])):
             if low < high:
                 self._put_block(batch, PutBlock(ref, low, high, encode_block(block.between(low, high))))
+
+    def _put_extent(self, batch: WriteBatch, extent: ColdExtent) -> None:
+        ref = extent.block.ref
+        self._extents.setdefault(ref, []).append(extent)
+        batch.put(_DATA, keys.cold_extent(ref.slot, self._epoch, ref.id, extent.end), codecs.encode_cold_extent(extent))
+
+    def _drop_cold(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
+        """Like ``_drop_packed``, but only narrow the extents that straddle either end."""
+        first, last = self.extent_at(ref, after), self.extent_at(ref, upto - 1)
+        key_range = keys.cold_extent_range(ref.slot, self._epoch, ref.id, after=after, upto=upto)
+        _delete_range(self._kv, batch, *key_range, 0, has_staged_records=ref in self._extents)
+        for extent, low, high in ((first, first.start, after), (last, upto, last.end)):
+            if low < high:
+                self._put_extent(batch, replace(extent, start=low, end=high))
 
     def _put_record(self, batch: WriteBatch, write: PutRecord) -> None:
         ref, record = write.ref, write.record
@@ -408,12 +460,13 @@ class StreamStore:
         start, end = keys.record_range(ref.slot, self._epoch, ref.id, after=after, upto=upto)
         _delete_range(self._kv, batch, start, end, upto - after, has_staged_records=ref in self._records)
 
+    def _delete_data(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
+        drop = {Tier.RECORDS: self._drop_unpacked, Tier.BLOCKS: self._drop_packed, Tier.BUCKET: self._drop_cold}
+        for low, high, tier in split_by_tier(self.meta(ref), after, upto):
+            drop[tier](batch, ref, low, high)
+
     def _drop_records(self, batch: WriteBatch, ref: StreamRef, after: int, upto: int) -> None:
-        for low, high, is_packed in split_by_packing(self.meta(ref), after, upto):
-            if is_packed:
-                self._drop_packed(batch, ref, low, high)
-            else:
-                self._drop_unpacked(batch, ref, low, high)
+        self._delete_data(batch, ref, after, upto)
         staged = self._records.get(ref)
         if staged is not None:
             self._records[ref] = [record.between(0, after) for record in staged if record.start < after]
@@ -433,7 +486,7 @@ def _put_or_delete(batch: WriteBatch, key: bytes, value: bytes | None) -> None:
         batch.put(_DATA, key, value)
 
 
-def _encode_fork_write(write: ForkWrite, epoch: int) -> dict[bytes, bytes | None]:
+def _encode_keyed_write(write: ForkWrite | BucketWrite, epoch: int) -> dict[bytes, bytes | None]:
     """Return the new value of each key that a write changes. None marks a deletion."""
     match write:
         case PutIntent(intent, request):
@@ -457,6 +510,17 @@ def _encode_fork_write(write: ForkWrite, epoch: int) -> dict[bytes, bytes | None
             return {keys.queued_unpin(unpin.fork_ref.slot, epoch, unpin.fork_ref.id): codecs.encode_unpin(unpin)}
         case DequeueUnpin(ref):
             return {keys.queued_unpin(ref.slot, epoch, ref.id): None}
+        case PutBucketState(state):
+            return {keys.bucket_state(epoch): codecs.encode_bucket_state(state)}
+        case PutObject(row, blocks):
+            values: dict[bytes, bytes | None] = {keys.object_row(epoch, row.number): codecs.encode_object_row(row)}
+            if blocks is not None:
+                values[keys.object_blocks(epoch, row.number)] = (
+                    codecs.encode_object_blocks([*blocks]) if blocks else None
+                )
+            return values
+        case DropObject(number):
+            return {keys.object_row(epoch, number): None}
 
 
 def drop_stream(
@@ -472,19 +536,23 @@ def drop_stream(
     position = max(meta.own_start, meta.freed)
     producer_bytes = meta.producer_bytes  # The producer states precede the records, so they are in the first range.
     # Skip the ranges that were deleted earlier, because the store may be compacting them (``kv.DeleteRange``).
-    dropped = [(-1, meta.dropped_upto)] if meta.dropped_upto else []
-    dropped += [(gap.after, gap.upto) for gap in meta.gaps]
+    local_start = max(meta.dropped_upto, meta.cold_upto)
+    dropped = [(-1, local_start)] if local_start else []
+    dropped += [(max(gap.after, local_start), gap.upto) for gap in meta.gaps if gap.upto > local_start]
     for after, upto in sorted([*dropped, *((packed.after, packed.upto) for packed in meta.packed)]):
         gap_start, gap_end = keys.record_range(ref.slot, epoch, ref.id, after=after, upto=upto)
         if start < gap_start:
             size = producer_bytes + max(0, after - position)
             _delete_range(kv, batch, start, gap_start, size, has_staged_records=has_staged_records)
         start, position, producer_bytes = max(start, gap_end), max(position, upto), 0
-    if meta.packed:
+    if meta.cold_upto:
+        key_range = keys.cold_extent_range(ref.slot, epoch, ref.id, after=0, upto=meta.cold_upto)
+        _delete_range(kv, batch, *key_range, 0, has_staged_records=has_staged_records)
+    if meta.packed or meta.cold_upto:
         end = keys.records_end(ref.slot, epoch, ref.id)
         for (_, after), (upto, _) in pairwise([(0, 0), *dropped, (meta.tail, meta.tail)]):
-            for low, high, is_packed in split_by_packing(meta, after, upto):
-                if is_packed:
+            for low, high, tier in split_by_tier(meta, after, upto):
+                if tier is Tier.BLOCKS:
                     _delete_extents(kv, batch, epoch, ref, low, high, has_staged_records=has_staged_records)
     _delete_range(kv, batch, start, end, producer_bytes + meta.tail - position, has_staged_records=has_staged_records)
 

@@ -13,6 +13,7 @@ Modules:
     ``metadata``, ``user_metadata``, ``offsets``, ``generations``: per-stream state and offsets.
     ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: rules by topic.
     ``packing``, ``blocks``: the replacement of old records with compressed blocks, and their format.
+    ``offloading``, ``objects``: the move of old data to the bucket, and the description of what is there.
     ``ownership``: the slots that this group serves as a shard.
     ``intents``, ``pins``, ``holds``: forks whose source is on another shard, and their pause during a backup.
     ``recovery``: the state after a restore or an unsafe recovery, and the repair of pins.

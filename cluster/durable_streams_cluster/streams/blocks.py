@@ -19,7 +19,7 @@ from zlib import crc32
 import msgspec
 
 from durable_streams_cluster.common.errors import CorruptData
-from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.common.limits import KIB, MAX_APPEND_BYTES
 from durable_streams_cluster.streams.view import Record, TimedRecord
 
 if sys.version_info >= (3, 14):
@@ -29,10 +29,13 @@ else:
 
 MAX_BLOCK_BYTES = 256 * KIB
 MAX_BLOCK_APPENDS = 4_096
-"""The two limits bound the work of a small read, which decodes a whole block, and of a trim, which rewrites one."""
+"""The two limits bound the work of a small read, which decodes a whole block, and of a trim, which rewrites one.
+
+Only a block in the bucket can have more bytes, and only if it holds a single record.
+"""
 MAX_BLOCK_MEMORY_BYTES = 3 * MAX_BLOCK_BYTES
 """An upper bound on the memory of a decoded block together with its encoded form."""
-_MAX_DECOMPRESSED_BYTES = MAX_BLOCK_BYTES + 32 * MAX_BLOCK_APPENDS
+_MAX_COLUMN_BYTES = 32 * MAX_BLOCK_APPENDS
 _MAX_MERGED_APPENDS = 250
 """Maximum appends per record of ``Block.merged_records``, because readers check their limits between records."""
 _ZSTD_LEVEL = 3
@@ -165,7 +168,10 @@ def encode_block(block: Block) -> bytes:
 
 def is_intact(value: bytes) -> bool:
     """Return whether a value has the format byte and the checksum of a block."""
-    return len(value) > _HEADER_BYTES and _PREFIX.unpack_from(value) == (_FORMAT_BYTE, crc32(value[_PREFIX.size :]))
+    return len(value) > _HEADER_BYTES and _PREFIX.unpack_from(value) == (
+        _FORMAT_BYTE,
+        crc32(memoryview(value)[_PREFIX.size :]),
+    )
 
 
 def block_range(value: bytes) -> tuple[int, int]:
@@ -179,8 +185,9 @@ def decode_block(value: bytes) -> Block:
     """Decode a block, or raise ``CorruptData``. So can the first use of its ``timing``."""
     start, end = block_range(value)
     decompressor = zstd.ZstdDecompressor()
+    max_bytes = min(abs(end - start), MAX_APPEND_BYTES) + _MAX_COLUMN_BYTES
     try:
-        sizes, *timing, body = _decoder.decode(decompressor.decompress(value[_HEADER_BYTES:], _MAX_DECOMPRESSED_BYTES))
+        sizes, *timing, body = _decoder.decode(decompressor.decompress(memoryview(value)[_HEADER_BYTES:], max_bytes))
         edges = _running_sums(sizes, start)
     except (zstd.ZstdError, msgspec.DecodeError, struct.error, RecursionError) as error:
         raise CorruptData(f"cannot decode block: {error}") from error

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.streams.metadata import Fork as Fork  # noqa: PLC0414 (re-export)
 from durable_streams_cluster.streams.metadata import ForkOrigin, StreamRef
 from durable_streams_cluster.streams.metadata import LeaseHolder as LeaseHolder  # noqa: PLC0414 (re-export)
+from durable_streams_cluster.streams.objects import BlockId, ColdExtent, ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_proto.slots import SlotRange
 
@@ -274,6 +275,51 @@ class Pack(msgspec.Struct, frozen=True, array_like=True, tag=60):
     """The encoded block. If it is empty, the records stay as they are, and packing continues after them."""
 
 
+class ClaimPrefix(msgspec.Struct, frozen=True, array_like=True, tag=61):
+    """Replace the group's claim to a bucket prefix, if it is still ``previous`` (see ``offloading``)."""
+
+    previous: PrefixClaim
+    claim: PrefixClaim
+    path: ClassVar[str] = ""
+
+
+class AddObject(msgspec.Struct, frozen=True, array_like=True, tag=62):
+    """Record an object that is about to be uploaded, if it has the next number and the claimed prefix."""
+
+    row: ObjectRow
+    blocks: tuple[BlockId, ...]
+    path: ClassVar[str] = ""
+
+
+class Offload(msgspec.Struct, frozen=True, array_like=True, tag=63):
+    """Replace a stream's local data, or an older block in the bucket, with a block of the newest object."""
+
+    extent: ColdExtent
+    path: ClassVar[str] = ""
+
+
+class RetireObject(msgspec.Struct, frozen=True, array_like=True, tag=64):
+    """Mark an object as garbage. The proposer must have seen that it is not the newest, and then that it is unused."""
+
+    number: int
+    path: ClassVar[str] = ""
+
+
+class ForgetObject(msgspec.Struct, frozen=True, array_like=True, tag=65):
+    """Delete the row of a retired object."""
+
+    number: int
+    path: ClassVar[str] = ""
+
+
+class FinishSweep(msgspec.Struct, frozen=True, array_like=True, tag=66):
+    """Set ``BucketState.swept_wall_ms``, or raise ``BucketState.rewritten_purge``. A value of 0 changes nothing."""
+
+    started_wall_ms: int = 0
+    purge: int = 0
+    path: ClassVar[str] = ""
+
+
 class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
     """Make an empty group one shard of a deployment. Repeating the same assignment has no effect."""
 
@@ -402,6 +448,8 @@ Each addresses the stream at its ``path``. The leader first expires that stream 
 rejects the command if the path belongs to another shard or is reserved by a fork intent.
 """
 
+BucketCommand = ClaimPrefix | AddObject | Offload | RetireObject | ForgetObject | FinishSweep
+
 InternalCommand = (
     ExpireLease
     | Touch
@@ -409,6 +457,7 @@ InternalCommand = (
     | RescheduleExpiry
     | Compact
     | Pack
+    | BucketCommand
     | AssignSlots
     | Pin
     | Unpin
@@ -539,6 +588,12 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         consumes_disk_space=lambda c: bool(c.records),
     ),
     Pack: CommandProperties[Pack](other_bytes=lambda c: len(c.block), is_expensive_to_apply=_always),
+    ClaimPrefix: CommandProperties[ClaimPrefix](other_bytes=_encoded_bytes),
+    AddObject: CommandProperties[AddObject](other_bytes=_encoded_bytes),
+    Offload: CommandProperties[Offload](is_expensive_to_apply=_always),
+    RetireObject: CommandProperties[RetireObject](),
+    ForgetObject: CommandProperties[ForgetObject](),
+    FinishSweep: CommandProperties[FinishSweep](),
     AssignSlots: CommandProperties[AssignSlots](is_recovery_step=True),
     Pin: CommandProperties[Pin](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
     Unpin: CommandProperties[Unpin](is_expensive_to_apply=_always),

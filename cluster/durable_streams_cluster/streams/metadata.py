@@ -3,6 +3,7 @@
 Field order is the stored format (``storage.codecs``): add fields only at the end and with a default.
 """
 
+from enum import Enum
 from functools import lru_cache
 from hashlib import blake2b
 
@@ -174,7 +175,8 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     7. Only a stream with forks has gaps or a ``pinned_upto``. Gaps are sorted, disjoint and after ``freed``.
     8. Only an open stream that is not deleted has leases.
     9. The segments in ``inherited`` are contiguous from position 0, and end at or before the fork point.
-    10. The ranges in ``packed`` are sorted and disjoint, and end at or before ``packed_upto``.
+    10. The ranges in ``packed`` are sorted and disjoint, and end after ``cold_upto`` and at or before ``packed_upto``.
+    11. ``cold_upto <= packed_upto``.
     """
 
     path: str
@@ -241,7 +243,9 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     packed_upto: int = 0
     """The byte position up to which packing has either packed or skipped the stream's own records."""
     packed: tuple[PackedRange, ...] = ()
-    """The ranges that were packed. Parts of them may have been deleted since."""
+    """The ranges that were packed. Parts of them may have been deleted or offloaded since."""
+    cold_upto: int = 0
+    """The byte position before which all of the stream's own data is in the bucket (see ``offloading``)."""
 
     @property
     def tail_offset(self) -> Offset:
@@ -297,8 +301,8 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return size + (self.compacted_prefix.size if self.compacted_prefix is not None else 0)
 
     def is_packed(self, position: int) -> bool:
-        """Return whether the byte at ``position`` was packed into a block of this stream."""
-        return any(packed.after <= position < packed.upto for packed in self.packed)
+        """Return whether the byte at ``position`` is in one of the stream's local blocks."""
+        return position >= self.cold_upto and any(packed.after <= position < packed.upto for packed in self.packed)
 
     def descends_from(self, path: str) -> bool:
         """Return whether the stream is a direct or indirect fork of a stream that is or was at ``path``."""
@@ -345,24 +349,36 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         assert not self.leases or not (self.closed or self.deleted)
         edges = [edge for packed in self.packed for edge in (packed.after, packed.upto)]
         assert edges == sorted(set(edges)), self.packed
-        assert max(edges, default=0) <= self.packed_upto <= self.tail
+        assert max([*edges, self.cold_upto]) <= self.packed_upto <= self.tail
+        assert not self.packed or self.packed[0].upto > self.cold_upto
         if self.inherited:
             assert [part.lo for part in self.inherited] == [0, *(part.hi for part in self.inherited[:-1])]
             assert self.parent is not None
             assert self.remote_upto <= self.parent.fork_position
 
 
-def split_by_packing(meta: StreamMeta | None, after: int, upto: int) -> list[tuple[int, int, bool]]:
-    """Split a byte range into nonempty parts ``(after, upto, is_packed)``. A compacted prefix has no ``meta``."""
+class Tier(Enum):
+    """The form in which a range of a stream's own data is stored."""
+
+    RECORDS = "records"
+    BLOCKS = "blocks in the local store"
+    BUCKET = "blocks in the bucket"
+
+
+def split_by_tier(meta: StreamMeta | None, after: int, upto: int) -> list[tuple[int, int, Tier]]:
+    """Split a byte range into nonempty parts ``(after, upto, tier)``. A compacted prefix has no ``meta``."""
     parts = []
+    if meta is not None and meta.cold_upto and after < min(upto, meta.cold_upto):
+        parts.append((after, min(upto, meta.cold_upto), Tier.BUCKET))
+        after = meta.cold_upto
     for packed in meta.packed if meta is not None else ():
         low, high = max(after, packed.after), min(upto, packed.upto)
         if low < high:
             if after < low:
-                parts.append((after, low, False))
-            parts.append((low, high, True))
+                parts.append((after, low, Tier.RECORDS))
+            parts.append((low, high, Tier.BLOCKS))
             after = high
-    return [*parts, (after, upto, False)] if after < upto else parts
+    return [*parts, (after, upto, Tier.RECORDS)] if after < upto else parts
 
 
 def hash_path(path: str) -> int:

@@ -4,7 +4,7 @@ The leader builds and verifies a block (``build_pack``), and every replica store
 immutable, so the block remains correct for as long as none of them has been deleted or packed.
 """
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 
 from msgspec.structs import replace
 
@@ -90,12 +90,11 @@ def build_pack(
     is_worth_a_range = min_bytes <= end - start <= MAX_MEAN_RECORD_BYTES * len(records)
     if is_skipping or not (is_worth_a_range or _extends_last_range(meta)):
         return Pack(meta.path, ref.id, start, end, b"")
-    return Pack(meta.path, ref.id, start, end, (yield from _encode_and_verify(records)))
+    return Pack(meta.path, ref.id, start, end, (yield from encode_and_verify(blocks.Block.from_records(records))))
 
 
-def _encode_and_verify(records: Sequence[TimedRecord]) -> Generator[None, None, bytes]:
-    """Encode the records as a block, and check that decoding it returns exactly those records."""
-    block = blocks.Block.from_records(records)
+def encode_and_verify(block: blocks.Block) -> Generator[None, None, bytes]:
+    """Encode a block in slices, and check that decoding it returns exactly the same records."""
     yield
     value = blocks.encode_block(block)
     yield

@@ -12,7 +12,7 @@ import msgspec
 from durable_streams_cluster.streams import compaction
 from durable_streams_cluster.streams.metadata import CompactedPrefix, InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
-from durable_streams_cluster.streams.view import StoredRecord, StreamView
+from durable_streams_cluster.streams.view import MetaView, StoredRecord, StreamView
 
 
 class Segment(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class OffsetStatus(Enum):
     INSIDE_APPEND = "not the end of an append"
 
 
-def segments(view: StreamView, ref: StreamRef, meta: StreamMeta) -> list[Segment]:
+def segments(view: MetaView, ref: StreamRef, meta: StreamMeta) -> list[Segment]:
     """Return the segments that make up the stream's content, in order, including those of its ancestors."""
     if meta.parent is None and meta.compacted_prefix is None:
         return [Segment(ref, 0, meta.tail)] if meta.tail else []
@@ -56,7 +56,7 @@ def segments(view: StreamView, ref: StreamRef, meta: StreamMeta) -> list[Segment
     return [*map(_stored_segment, meta.inherited), *parts] if meta.inherited else parts
 
 
-def local_ancestors(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Iterator[tuple[StreamRef, StreamMeta, int]]:
+def local_ancestors(view: MetaView, ref: StreamRef, meta: StreamMeta) -> Iterator[tuple[StreamRef, StreamMeta, int]]:
     """Yield the stream and then its ancestors, each with the byte position up to which the stream has its content.
 
     The walk stops at ``meta.remote_upto``, so it never leaves this shard.

@@ -38,7 +38,8 @@ def trim(view: StreamView, ref: StreamRef, meta: StreamMeta, before: int) -> tup
     """Return the writes that advance the head to ``before``.
 
     Return no writes if ``before`` is not an append boundary after the head. If the records there are on another
-    shard, the proposer has checked the boundary. Its result still holds, because those records are immutable.
+    shard or in the bucket, the proposer has checked the boundary. Its result still holds, because those records are
+    immutable.
     """
     if not meta.head < before <= meta.tail:
         return ()

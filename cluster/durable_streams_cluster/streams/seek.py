@@ -145,7 +145,7 @@ def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int)
             middle = low + (high - low) * (2 * (unix_ms - low_ms) - 1) // (2 * (high_ms - low_ms))
         else:
             middle = (low + high) // 2
-        start, record = find_record_after(view, segments, middle)
+        start, record = find_record_after(view, segments, middle, unix_ms)
         if record.wall_ms < unix_ms:
             low, low_ms = record.end, record.wall_ms
         else:
@@ -155,15 +155,18 @@ def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int)
     return low
 
 
-def find_record_after(view: SeekView, segments: Sequence[read.Segment], position: int) -> tuple[int, RecordTime]:
+def find_record_after(
+    view: SeekView, segments: Sequence[read.Segment], position: int, unix_ms: int | None = None
+) -> tuple[int, RecordTime]:
     """Return ``(start, record)`` for the first record that ends after byte ``position``.
 
-    A read from any position between ``start`` and ``position`` begins with that record.
+    A read from any position between ``start`` and ``position`` begins with that record. For ``unix_ms``, see
+    ``SeekView.record_time_after``.
     """
     for segment in segments:
         if position >= segment.hi:
             continue
-        record = view.record_time_after(segment.ref, max(position, segment.lo))
+        record = view.record_time_after(segment.ref, max(position, segment.lo), unix_ms)
         if record is None:  # Compaction has removed all records from here to the end of the prefix.
             continue
         record_start = max(segment.lo, record.end - record.size)  # A compacted prefix may end inside a record.

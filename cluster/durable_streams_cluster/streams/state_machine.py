@@ -22,6 +22,7 @@ from durable_streams_cluster.streams import (
     holds,
     intents,
     leases,
+    offloading,
     ownership,
     packing,
     pins,
@@ -33,6 +34,7 @@ from durable_streams_cluster.streams.commands import (
     AbortFork,
     Append,
     AssignSlots,
+    BucketCommand,
     Command,
     Compact,
     CompleteFork,
@@ -119,6 +121,8 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
         rejection := ownership.check_ownership(view, command.path) or intents.check_path(view, command.path)
     ):
         return Applied(rejection)
+    if isinstance(command, BucketCommand):
+        return Applied(Updated(), offloading.apply_command(view, command, stamp))
     match command:
         case Create():
             return _create(view, command, stamp)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.streams.commands import Create, Pin, Unpin
 from durable_streams_cluster.streams.metadata import ForkOrigin, ForkParent, StreamMeta, StreamRef
+from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import EMPTY, UserMetadata
@@ -231,7 +232,15 @@ def limit_records(records: Iterable[StoredRecord], max_bytes: int) -> Iterator[S
             return
 
 
-class StreamView(Protocol):
+class MetaView(Protocol):
+    """Read access to the metadata of a group's streams."""
+
+    def meta(self, ref: StreamRef) -> StreamMeta | None:
+        """Return a stream's metadata."""
+        ...
+
+
+class StreamView(MetaView, Protocol):
     """Read access to a group's streams, including the effects of all earlier commands."""
 
     def slot_of(self, path: str) -> int:
@@ -244,10 +253,6 @@ class StreamView(Protocol):
 
     def find(self, path: str) -> StreamRef | None:
         """Return the stream at ``path``, even if it is soft-deleted."""
-        ...
-
-    def meta(self, ref: StreamRef) -> StreamMeta | None:
-        """Return a stream's metadata."""
         ...
 
     def user_metadata(self, ref: StreamRef) -> UserMetadata | None:
@@ -294,6 +299,18 @@ class StreamView(Protocol):
         """Return whether one of the stream's own appends ends exactly at byte ``position``."""
         ...
 
+    def bucket_state(self) -> BucketState:
+        """Return the group's use of the bucket."""
+        ...
+
+    def object_row(self, number: int) -> ObjectRow | None:
+        """Return the row of an object in the bucket."""
+        ...
+
+    def extent_at(self, ref: StreamRef, position: int) -> ColdExtent:
+        """Return the extent that holds the byte at ``position``, which must be in the bucket and not deleted."""
+        ...
+
 
 def current_user_metadata(view: StreamView, ref: StreamRef, meta: StreamMeta) -> UserMetadata:
     """Return a stream's user metadata, which is the empty object if none is stored."""
@@ -301,7 +318,7 @@ def current_user_metadata(view: StreamView, ref: StreamRef, meta: StreamMeta) ->
     return stored or UserMetadata.initial(EMPTY, meta.created_wall_ms)
 
 
-class RetentionView(StreamView, Protocol):
+class RetentionView(MetaView, Protocol):
     """A view of the committed streams, with the additional lookups that retention needs."""
 
     def last_end(self, ref: StreamRef, position: int) -> int | None:
@@ -331,8 +348,11 @@ class SeekView(StreamView, Protocol):
         """
         ...
 
-    def record_time_after(self, ref: StreamRef, position: int) -> RecordTime | None:
-        """Return the extent and wall time of the stream's first own record that ends after byte ``position``."""
+    def record_time_after(self, ref: StreamRef, position: int, unix_ms: int | None = None) -> RecordTime | None:
+        """Return the range and wall time of the stream's first own record that ends after byte ``position``.
+
+        If only the comparison with ``unix_ms`` matters, the result may cover several records for which it is the same.
+        """
         ...
 
 
@@ -392,10 +412,42 @@ class PutBlock(msgspec.Struct, frozen=True):
     block: bytes
 
 
+class MoveToBucket(msgspec.Struct, frozen=True):
+    """Store a new cold extent, and delete the records and local blocks in its range."""
+
+    extent: ColdExtent
+
+
+class PutExtent(msgspec.Struct, frozen=True):
+    """Replace the cold extent that has the same range."""
+
+    extent: ColdExtent
+
+
+class PutBucketState(msgspec.Struct, frozen=True):
+    """Set the group's use of the bucket."""
+
+    state: BucketState
+
+
+class PutObject(msgspec.Struct, frozen=True):
+    """Store an object's row. Unless ``blocks`` is None, also replace the list of its blocks."""
+
+    row: ObjectRow
+    blocks: tuple[BlockId, ...] | None = None
+
+
+class DropObject(msgspec.Struct, frozen=True):
+    """Delete the row of a retired object."""
+
+    number: int
+
+
 class DropRecords(msgspec.Struct, frozen=True):
     """Delete exactly the stream's own data between the byte positions ``after`` and ``upto``.
 
     The store rewrites a record or block that straddles either position, so that no deleted byte stays in a live key.
+    It only narrows the range of a cold extent, and the sweep rewrites that block later.
     """
 
     ref: StreamRef
@@ -511,6 +563,7 @@ class DequeueUnpin(msgspec.Struct, frozen=True):
 
 
 ForkWrite = PutIntent | DropIntent | PutPin | DropPin | PutForkPoint | DropForkPoint | QueueUnpin | DequeueUnpin
+BucketWrite = PutBucketState | PutObject | DropObject
 Write = (
     PutGroup
     | PutPath
@@ -518,6 +571,8 @@ Write = (
     | PutUserMetadata
     | PutRecord
     | PutBlock
+    | MoveToBucket
+    | PutExtent
     | DropRecords
     | DropPrefix
     | PutProducer
@@ -527,4 +582,5 @@ Write = (
     | MoveExpiry
     | DropStream
     | ForkWrite
+    | BucketWrite
 )

@@ -28,6 +28,7 @@ from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.features.state.routes import StateView
 from durable_streams_cluster.http_api.requests import decode_read
 from durable_streams_cluster.service import inherited, local, segment_server
+from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.segment_server import Answer, Query, ReadRecords, SegmentServer
 from durable_streams_cluster.storage.kv import ColumnFamily
@@ -435,7 +436,7 @@ async def test_lagging_replica_runs_read_barrier_before_reporting_segment_missin
             barriers += 1
             await node.local.submit(append(path, b"b"))
 
-        server = SegmentServer(node.group, catch_up)
+        server = SegmentServer(node.group, ColdReader(node.group, None, 0), catch_up)
         query = Query(InheritedSegment(ref, 0, 2), 0, meta.generation, ReadRecords(0, 2, 10, 10))
         for _ in range(2):
             assert ((await server.answer(query)).size, barriers) == (2, 1)

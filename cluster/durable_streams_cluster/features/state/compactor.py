@@ -12,11 +12,13 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator
+from functools import partial
 
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.state.superseded import SupersededIndex
+from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.compaction_queue import CompactionQueue
 from durable_streams_cluster.service.prefix_rewriter import PrefixRewriter
 from durable_streams_cluster.service.scan import (
@@ -24,10 +26,11 @@ from durable_streams_cluster.service.scan import (
     OperationAborted,
     StreamScanner,
     is_stored_data_unchanged,
+    read_unchanged,
     run_slices,
     scan_appends,
 )
-from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.storage.stream_reader import StreamReader, WholeExtentView
 from durable_streams_cluster.streams import compaction, read, retention, seek
 from durable_streams_cluster.streams.commands import CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
@@ -62,8 +65,8 @@ def _compacted_bytes(meta: StreamMeta) -> int:
 class _PrefixBuilder:
     """Computation of the compacted prefix of one stream."""
 
-    def __init__(self, view: StreamReader, ref: StreamRef, meta: StreamMeta) -> None:
-        self._view, self._ref, self._meta = view, ref, meta
+    def __init__(self, view: StreamReader, cold: ColdReader, ref: StreamRef, meta: StreamMeta) -> None:
+        self._view, self._cold, self._ref, self._meta = view, cold, ref, meta
         self._uncompacted_start = max(meta.head, meta.own_start)
         """Byte position at which the uncompacted data starts."""
         self._index = SupersededIndex()
@@ -76,7 +79,9 @@ class _PrefixBuilder:
 
     async def build_index(self, upto: int) -> int:
         """Index the uncompacted events up to byte position ``upto``. Return the position reached within the budget."""
-        async for end, body in scan_appends(self._view, self._ref, self._meta, self._uncompacted_start, upto):
+        async for end, body in scan_appends(
+            self._view, self._ref, self._meta, self._uncompacted_start, upto, self._cold
+        ):
             for _ in self._index.add(body):
                 await asyncio.sleep(PAUSE_S)
             if self._index.size_bytes >= MAX_INDEX_BYTES:
@@ -106,7 +111,7 @@ class _PrefixBuilder:
         self._can_move_records = True
         new_end = head
         record: RecordTime | None = None
-        async for end, body in scan_appends(self._view, self._ref, self._meta, self._meta.head, upto):
+        async for end, body in scan_appends(self._view, self._ref, self._meta, self._meta.head, upto, self._cold):
             surviving: bytes | None = None
             for surviving in self._index.filter_append(end, body, is_indexed=end > self._uncompacted_start):
                 if surviving is None:
@@ -115,21 +120,25 @@ class _PrefixBuilder:
                 new_end = max(end, new_end + len(surviving))
                 self._can_move_records = self._can_move_records and (new_end == end or not self._index.has_non_event)
                 if record is None or record.end < end:  # The appends of one record have the same time.
-                    record = self._find_record(end)
+                    record = await self._find_record(end)
                 yield CompactedRecord(new_end, surviving, record.wall_ms)
 
-    def _find_record(self, end: int) -> RecordTime:
+    async def _find_record(self, end: int) -> RecordTime:
         """Return the record that holds the append which ends at byte position ``end``."""
-        if not is_stored_data_unchanged(self._view, self._ref, self._meta):
-            raise OperationAborted("stream was deleted, trimmed or compacted")
-        return seek.find_record_after(self._view, read.segments(self._view, self._ref, self._meta), end - 1)[1]
+        view, ref, meta = self._view, self._ref, self._meta
+
+        def find() -> RecordTime:
+            return seek.find_record_after(view, read.segments(view, ref, meta), end - 1)[1]
+
+        return await read_unchanged(view, self._cold, ref, meta, find)
 
 
 class StateCompactor:
     """Leader task that compacts state streams."""
 
-    def __init__(self, group: GroupHandle, policies: Policies) -> None:
+    def __init__(self, group: GroupHandle, policies: Policies, cold: ColdReader) -> None:
         self._group = group
+        self._cold = cold
         self._policies = policies
         self._view = self._group.view
         self._rewriter = PrefixRewriter(group)
@@ -175,7 +184,7 @@ class StateCompactor:
 
     async def _find_age_cutoff(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
         """Return the end position of the appends that were stored before ``before_ms``. It may be the tail."""
-        search = retention.trim_position_by_age(self._view, ref, meta, before_ms)
+        search = retention.trim_position_by_age(WholeExtentView(self._view), ref, meta, before_ms)
         position = await run_slices(search, lambda: is_stored_data_unchanged(self._view, ref, meta))
         if position is None:
             raise OperationAborted("stream was deleted or trimmed")
@@ -185,12 +194,13 @@ class StateCompactor:
         """Compact a stream if at least ``min_bytes`` of its uncompacted data were stored before ``before_ms``."""
         age_cutoff = upto = await self._find_age_cutoff(ref, meta, before_ms)
         if upto == meta.tail:
-            upto = retention.last_append_start(self._view, ref, meta)  # The last append is never compacted.
+            find_last = partial(retention.last_append_start, self._view, ref, meta)  # It is never compacted.
+            upto = await read_unchanged(self._view, self._cold, ref, meta, find_last)
         if _uncompacted_bytes(meta, upto) < min_bytes:
             if age_cutoff == meta.tail:
                 self._defer(ref, meta.tail + 1)  # Checking again is pointless until the stream grows.
             return
-        builder = _PrefixBuilder(self._view, ref, meta)
+        builder = _PrefixBuilder(self._view, self._cold, ref, meta)
         upto = await builder.build_index(upto)
         if _uncompacted_bytes(meta, upto) < _compacted_bytes(meta):
             log.warning(

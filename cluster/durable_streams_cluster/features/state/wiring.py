@@ -35,7 +35,7 @@ def validate_events(command: Create | Append, policy: Policy) -> Iterator[None]:
 
 
 def _on_node(context: NodeContext) -> Contribution:
-    compactor = StateCompactor(context.group, context.config.policies)
+    compactor = StateCompactor(context.group, context.config.policies, context.local.cold)
     return Contribution(
         http=[partial(http_routes, context.streams, has_remote_shards=context.shards.slots.shard_count > 1)],
         tasks={"state-compaction": compactor.queue.run},

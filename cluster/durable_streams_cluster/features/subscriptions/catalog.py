@@ -70,22 +70,36 @@ class StreamCatalog:
         lookups: list[_Lookup] = [(path, None) for path in paths if not self._index.is_local(path)]
         return {path: stream for (path, _), (stream, _) in (await self._describe(lookups, owner)).items()}
 
-    async def check_remote_acks(
+    async def check_acks(
         self, acks: Sequence[StreamAck], owner: str | None
     ) -> tuple[dict[str, StreamState | None], dict[StreamAck, OffsetStatus | None]]:
-        """Like ``describe_remote``, and also have each stream's shard classify the acknowledged offset."""
+        """Like ``describe_remote``, and also classify each acknowledged offset, on whichever shard it is."""
         lookups: dict[StreamAck, _Lookup] = {}
+        statuses: dict[StreamAck, OffsetStatus | None] = {}
         for ack in acks:
-            if not self._index.is_local(path := ack.path.strip("/")):
-                lookups[ack] = path, None
-                with suppress(ValueError):  # The caller rejects a malformed offset.
-                    lookups[ack] = path, offsets.parse(ack.offset)
+            path, offset = ack.path.strip("/"), None
+            with suppress(ValueError):  # The caller rejects a malformed offset.
+                offset = offsets.parse(ack.offset)
+            if not self._index.is_local(path):
+                lookups[ack] = path, offset
+            elif offset is not None:
+                statuses[ack] = await self._classify_with_download(path, offset)
         descriptions = await self._describe(list(lookups.values()), owner)
         streams = {path: stream for (path, _), (stream, _) in descriptions.items()}
-        return streams, {ack: descriptions[lookup][1] for ack, lookup in lookups.items()}
+        return streams, statuses | {ack: descriptions[lookup][1] for ack, lookup in lookups.items()}
+
+    async def _classify_with_download(self, path: str, offset: Offset) -> OffsetStatus | None:
+        async def classify() -> OffsetStatus | None:
+            return self.classify_local(path, offset)
+
+        return await self._streams.cold.run(classify)
 
     def classify_local(self, path: str, offset: Offset) -> OffsetStatus | None:
-        """Classify an acknowledged offset of a stream on this shard. Return None if the stream does not exist."""
+        """Classify an acknowledged offset of a stream on this shard. Return None if the stream does not exist.
+
+        Raises:
+            BlockMissing: The offset is in a block that must be downloaded first.
+        """
         stream = self._streams.expiry.lookup_local(path)
         if not isinstance(stream, tuple):
             return None
@@ -142,10 +156,11 @@ class StreamCatalog:
     async def _serve_describe(self, request: _Describe) -> list[_Description]:
         await self._group.read_barrier()
         await self._pacer.acquire(request.owner, len(request.lookups))
-        return [
-            (self._index.lookup_local(path), self.classify_local(path, offset) if offset is not None else None)
-            for path, offset in request.lookups
-        ]
+        descriptions: list[_Description] = []
+        for path, offset in request.lookups:
+            status = await self._classify_with_download(path, offset) if offset is not None else None
+            descriptions.append((self._index.lookup_local(path), status))
+        return descriptions
 
     async def _serve_scan(self, request: _Scan) -> AsyncGenerator[list[Match], None]:
         await self._group.read_barrier()

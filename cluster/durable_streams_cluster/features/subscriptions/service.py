@@ -45,6 +45,7 @@ from durable_streams_cluster.features.subscriptions.pacer import Pacer
 from durable_streams_cluster.features.subscriptions.quota import SubscriptionQuota
 from durable_streams_cluster.features.subscriptions.watch_client import WatchClient
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.storage.stream_reader import BlockMissing
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.offsets import Offset
@@ -315,7 +316,7 @@ class SubscriptionService:
         Returns:
             Whether the lease ended with work still pending. Until the next wake, a retry of that request succeeds.
         """
-        remote, remote_statuses = await self._catalog.check_remote_acks(acks, self._owner_of(lease.subscription))
+        remote, statuses = await self._catalog.check_acks(acks, self._owner_of(lease.subscription))
         dead_letters: dict[str, int] = {}
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, bool]:
@@ -323,7 +324,7 @@ class SubscriptionService:
                 return None, self.index.has_pending(subscription)
             for generation in (token_generation, lease.generation):
                 leases.check_not_fenced(subscription.lease, generation, lease.wake_id)
-            links = self._links_for_acks(subscription, acks, remote, remote_statuses)
+            links = self._links_for_acks(subscription, acks, remote, statuses)
             for path, link in links.items():
                 dead_letters[path] = _count_dead_letters(link) - _count_dead_letters(subscription.links.get(path))
             has_pending = any(path not in links for path in subscription.pending) or any(
@@ -351,7 +352,7 @@ class SubscriptionService:
         subscription: IndexedSubscription,
         acks: Sequence[StreamAck],
         remote: Mapping[str, StreamState | None],
-        remote_statuses: Mapping[StreamAck, OffsetStatus | None],
+        statuses: Mapping[StreamAck, OffsetStatus | None],
     ) -> dict[str, SubscriptionLink | None]:
         """Return the links that the acks advance. Acks for deleted streams or earlier offsets are ignored."""
         links: dict[str, SubscriptionLink | None] = {}
@@ -371,7 +372,14 @@ class SubscriptionService:
                 offset = offsets.parse(ack.offset)
             except ValueError as error:
                 raise SubscriptionError("INVALID_OFFSET", f"{quote_value(path)}: {error}") from None
-            status = remote_statuses[ack] if path in remote else self._catalog.classify_local(path, offset)
+            status = statuses[ack]
+            if path not in remote:
+                # This replica may have applied more since the check. Data that is in the bucket cannot have changed.
+                try:
+                    status = self._catalog.classify_local(path, offset)
+                except BlockMissing:
+                    if status not in (OffsetStatus.BOUNDARY, OffsetStatus.INSIDE_APPEND):
+                        raise
             if status in (OffsetStatus.INSIDE_APPEND, OffsetStatus.BEYOND_TAIL):
                 raise SubscriptionError(
                     "INVALID_OFFSET", f"{quote_value(path)}: offset {offset} is not the end of an append"

@@ -53,7 +53,7 @@ class StateWorld(World):
             validators=[validate_events],
             shards=SingleShardCalls(),
         )
-        self.compactor = compactor.StateCompactor(self.driver.group, policies)
+        self.compactor = compactor.StateCompactor(self.driver.group, policies, self.streams.cold)
 
     async def compact_due_streams(self) -> None:
         await self.compactor.scan()

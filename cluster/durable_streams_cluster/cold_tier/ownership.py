@@ -1,0 +1,121 @@
+"""The prefix under which a Raft group writes and deletes objects (docs/design/cold-tier.md#ownership).
+
+A copy of a cluster refers to the same objects as the original, so it must never delete them. A group that may be a copy
+therefore claims a new random prefix. It reads the objects under the old prefix in place until it has copied their
+blocks. A wrong suspicion costs only that transfer.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from random import Random
+from typing import NamedTuple
+
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.scan import OperationAborted
+from durable_streams_cluster.storage.bucket import Bucket
+from durable_streams_cluster.streams.commands import ClaimPrefix
+from durable_streams_cluster.streams.objects import PrefixClaim
+
+log = logging.getLogger(__name__)
+
+
+class Placement(NamedTuple):
+    """Where the members of a Raft group run, as far as this node knows."""
+
+    address: str
+    """This node's peer address, or an empty string if it has none."""
+    directory: str
+    """The absolute path of this node's data directory."""
+    peer_addresses: Collection[str]
+    """The addresses of the other members."""
+    connected_addresses: Collection[str]
+    """The addresses that the connected members have advertised."""
+    moved_from: Collection[str]
+
+    @property
+    def locations(self) -> tuple[str, ...]:
+        """The locations to record in a claim. Only its directory tells a sole member from a copy on the same port."""
+        return tuple(sorted([self.address, *self.peer_addresses])) if self.peer_addresses else (self._sole_location,)
+
+    def has_member_at(self, location: str) -> bool:
+        """Return whether a member runs at a recorded location, or the operator states that it moved from there."""
+        is_occupied = location in (self.address, self._sole_location, *self.connected_addresses)
+        return is_occupied or location.partition(" ")[0] in self.moved_from
+
+    @property
+    def _sole_location(self) -> str:
+        return f"{self.address} {self.directory}"
+
+
+def generate_prefix(rng: Random) -> str:
+    """Return a new, unique prefix."""
+    return f"objects-{rng.getrandbits(64):016x}"
+
+
+class PrefixOwner:
+    """The keeper of the group's claim. It runs on the leader."""
+
+    def __init__(
+        self,
+        group: GroupHandle,
+        bucket: Bucket,
+        url: str,
+        cluster: str,
+        placement: Callable[[], Placement],
+        rng: Random,
+    ) -> None:
+        self._group = group
+        self._bucket = bucket
+        self._url = url
+        self._cluster = cluster
+        self._placement = placement
+        self._rng = rng
+        self._lock = asyncio.Lock()
+
+    async def confirm(self) -> str:
+        """Bring the claim up to date, and return the prefix under which this node may write and delete.
+
+        Raises:
+            ConfigError: See ``check_url``.
+            ClusterError: This node is not the leader, or the bucket is unavailable.
+        """
+        await self.check_url()
+        async with self._lock:
+            claim, placement = self._group.view.bucket_state().claim, self._placement()
+            if claim.cluster != self._cluster:
+                return await self.replace_prefix("the cluster ID is new")
+            if claim.locations and not any(map(placement.has_member_at, claim.locations)):
+                return await self.replace_prefix("the data directories were moved or copied")
+            return await self._claim(claim.prefix)
+
+    async def replace_prefix(self, reason: str) -> str:
+        """Claim a new prefix, and return it. Nothing under the previous prefix is deleted afterwards."""
+        previous = self._group.view.bucket_state().claim.prefix
+        prefix = await self._claim(generate_prefix(self._rng))
+        fields = {"prefix": prefix, "previous": previous, "reason": reason}
+        log.log(logging.WARNING if previous else logging.INFO, "claimed a new bucket prefix", extra={"fields": fields})
+        return prefix
+
+    async def check_url(self) -> None:
+        """Raise ConfigError if the bucket setting has changed, but the new bucket lacks the newest live object."""
+        view = self._group.view
+        state = view.bucket_state()
+        if state.claim.url == self._url or not state.live_objects:
+            return
+        row = next(row for row in view.object_rows(state.last_object, is_backward=True) if row.is_live)
+        if not await self._bucket.get(row.path, 0, 1):
+            raise ConfigError(
+                f"bucket: this cluster keeps old data in {state.claim.url}, and {self._url} lacks the object "
+                f"{row.path}. Next step: set bucket to {state.claim.url}, or copy all objects to the new bucket"
+            )
+
+    async def _claim(self, prefix: str) -> str:
+        claim = PrefixClaim(prefix, self._url, self._cluster, self._placement().locations)
+        previous = self._group.view.bucket_state().claim
+        if self._group.is_active_leader and claim != previous:
+            await self._group.propose(ClaimPrefix(previous, claim))
+        if not self._group.is_active_leader or self._group.view.bucket_state().claim != claim:
+            raise OperationAborted("this node is no longer the leader")
+        return prefix

@@ -1,0 +1,171 @@
+"""The sweep, which rewrites the blocks that must move and deletes garbage (docs/design/cold-tier.md#the-sweep).
+
+Only the newest object can gain references. An older object without a live block therefore stays garbage, however stale
+the view is in which the sweep finds that.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Generator
+from itertools import islice
+
+from durable_streams_cluster.cold_tier.ownership import PrefixOwner
+from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader, is_object_path
+from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.cold_reader import ColdReader, group_nearby
+from durable_streams_cluster.service.packer import Pacer
+from durable_streams_cluster.storage.bucket import Bucket
+from durable_streams_cluster.streams import offloading
+from durable_streams_cluster.streams.blocks import decode_block
+from durable_streams_cluster.streams.commands import FinishSweep, ForgetObject, RetireObject
+from durable_streams_cluster.streams.objects import ColdExtent, ObjectRow
+
+log = logging.getLogger(__name__)
+
+MAX_RETRY_DELAY_S = 60.0
+"""Upper limit on the pause after a sweep has failed."""
+MIN_FORGET_DELAY_MS = 3_600_000
+FORGET_DELAY_FACTOR = 30
+"""A retired row is kept for this many deletion delays, so that a delayed upload is not mistaken for that of a copy."""
+_SLICE_ITEMS = 32
+
+
+class Sweeper:
+    """The leader's tasks that maintain the objects."""
+
+    def __init__(
+        self,
+        *,
+        group: GroupHandle,
+        bucket: Bucket,
+        owner: PrefixOwner,
+        uploader: Uploader,
+        reader: ColdReader,
+        pacer: Pacer,
+        deletion_delay_s: float,
+    ) -> None:
+        """Create the sweeper. It deletes a retired object after ``deletion_delay_s``, and sweeps twice in that time."""
+        self._group = group
+        self._view = group.view
+        self._bucket = bucket
+        self._owner = owner
+        self._uploader = uploader
+        self._reader = reader
+        self._pacer = pacer
+        self._deletion_delay_ms = round(1000 * deletion_delay_s)
+        self.interval_s = deletion_delay_s / 2
+        self._retry_at_s = 0.0
+
+    @property
+    def age_s(self) -> float:
+        """The time since the start of the last complete sweep."""
+        # A sweep that ran while the clock was far ahead must not postpone the next one.
+        return abs(self._group.wall_ms() - self._view.bucket_state().swept_wall_ms) / 1000
+
+    async def sweep_if_due(self) -> None:
+        """Run a sweep if the last one is older than the interval."""
+        loop = asyncio.get_running_loop()
+        if self.age_s >= self.interval_s and loop.time() >= self._retry_at_s:
+            try:
+                await self.sweep()
+            except Exception:
+                self._retry_at_s = loop.time() + min(MAX_RETRY_DELAY_S, self.interval_s)
+                raise
+
+    async def sweep(self) -> None:
+        """Rewrite cut blocks and those of sparse and inherited objects, then retire and delete the garbage."""
+        started_wall_ms, was_inheriting = self._group.wall_ms(), self._view.bucket_state().inherited_objects > 0
+        newest = await self._uploader.add_heartbeat()
+        prefix, candidates = self._view.bucket_state().claim.prefix, []
+        async for row in self._scan_rows(newest):
+            if row.retired_ms is None:
+                live = await self._pacer.run(self._find_live_extents(row))
+                must_move = row.prefix != prefix or 2 * sum(extent.size for extent in live) < row.size
+                moving = [extent for extent in live if must_move or extent.is_cut]
+                await self._rewrite(moving)
+                if len(moving) == len(live):
+                    candidates.append(row)
+        await self._uploader.flush()
+        for row in candidates:
+            if not await self._pacer.run(self._find_live_extents(row)):
+                await self._group.propose(RetireObject(row.number))
+        if await self._delete_garbage():
+            await self._group.propose(FinishSweep(started_wall_ms=started_wall_ms))
+        if was_inheriting and not self._view.bucket_state().inherited_objects:
+            log.info("this shard no longer needs any other bucket prefix", extra={"fields": {"prefix": prefix}})
+
+    async def finish_purge(self) -> None:
+        """Rewrite all cut blocks if a purge has been requested. Without cut blocks, this does not need the bucket."""
+        purge, state = self._view.group_state().last_purge, self._view.bucket_state()
+        if purge <= state.rewritten_purge:
+            return
+        rewritten_rows = []
+        async for row in self._scan_rows(state.last_object + 1):
+            live = await self._pacer.run(self._find_live_extents(row))
+            if keys := await self._rewrite([extent for extent in live if extent.is_cut]):
+                rewritten_rows.append((row, keys))
+        if rewritten_rows:
+            await self._uploader.flush()
+        for row, keys in rewritten_rows:
+            if any(extent.key in keys for extent in await self._pacer.run(self._find_live_extents(row))):
+                return  # An upload has failed. The next round tries again.
+        await self._group.propose(FinishSweep(purge=purge))
+
+    async def _scan_rows(self, before: int) -> AsyncIterator[ObjectRow]:
+        """Yield the rows whose numbers are below ``before``. No iterator of the store stays open meanwhile."""
+        number = 0
+        while rows := [row for row in islice(self._view.object_rows(number), _SLICE_ITEMS) if row.number < before]:
+            for row in rows:
+                yield row
+            number = rows[-1].number + 1
+            await asyncio.sleep(0)
+
+    def _find_live_extents(self, row: ObjectRow) -> Generator[None, None, list[ColdExtent]]:
+        live: list[ColdExtent] = []
+        for count, block in enumerate(self._view.object_blocks(row.number), 1):
+            extents = offloading.find_extents(self._view, block)
+            live += (extent for extent in extents if extent.object_number == row.number and extent.block == block)
+            if count % _SLICE_ITEMS == 0:
+                yield
+        return live
+
+    async def _rewrite(self, extents: list[ColdExtent]) -> set[bytes]:
+        """Add the live part of each block to the pending object. Return the old keys, except those of lost blocks."""
+        keys = set()
+        for nearby in group_nearby(extents):
+            for extent, encoded in zip(nearby, await self._reader.download(nearby), strict=True):
+                if block := encoded or (await self._reader.download([extent]))[0]:
+                    await self._uploader.add(_decode_live_part(extent, block))
+                    keys.add(extent.key)
+                else:
+                    self._reader.report_lost(extent)
+        return keys
+
+    async def _delete_garbage(self) -> bool:
+        """Delete the objects whose delay has passed. Return False if another cluster turns out to use the prefix."""
+        prefix = await self._owner.confirm()
+        unknown = set(await self._bucket.list_paths(prefix))
+        await self._group.read_barrier()  # Every listed object of this cluster now has a row.
+        now_ms, garbage, forgotten = self._group.cluster_time_ms(), [], []
+        forget_delay_ms = max(MIN_FORGET_DELAY_MS, FORGET_DELAY_FACTOR * self._deletion_delay_ms)
+        async for row in self._scan_rows(self._view.bucket_state().last_object + 1):
+            age_ms = now_ms - row.retired_ms if row.retired_ms is not None else -1
+            if row.path in unknown and age_ms >= self._deletion_delay_ms:
+                garbage.append(row.path)
+            elif row.path not in unknown and age_ms >= forget_delay_ms:
+                forgotten.append(row.number)
+            unknown.discard(row.path)
+        if foreign := min(filter(is_object_path, unknown), default=None):
+            await self._owner.replace_prefix(f"a copy of this cluster wrote {foreign}")
+            return False
+        for path in garbage:
+            await self._bucket.delete(path)
+        for number in forgotten:
+            await self._group.propose(ForgetObject(number))
+        return True
+
+
+def _decode_live_part(extent: ColdExtent, encoded: bytes) -> BlockSource:
+    block = decode_block(encoded)
+    yield
+    return extent.block.ref, block.between(extent.start, extent.end) if extent.is_cut else block

@@ -1,0 +1,125 @@
+"""The wiring of the cold tier on one node, with its startup checks and its metrics."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from random import Random
+
+from durable_streams_cluster.cold_tier.offloader import Offloader
+from durable_streams_cluster.cold_tier.ownership import Placement, PrefixOwner
+from durable_streams_cluster.cold_tier.sweeper import Sweeper
+from durable_streams_cluster.cold_tier.uploader import Uploader
+from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.config.node import Config
+from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.background import INTERVAL_S
+from durable_streams_cluster.service.cold_reader import ColdReader
+from durable_streams_cluster.service.packer import Pacer, StreamSelector
+from durable_streams_cluster.storage.bucket import Bucket, BucketRefused, check_access
+from durable_streams_cluster.streams.objects import BucketState
+from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
+from durable_streams_cluster.telemetry.supervisor import Task
+
+log = logging.getLogger(__name__)
+
+MAX_OBJECT_BYTES = 32 * MIB
+OBJECT_BUDGET_DIVISOR = 32
+"""An object may take 1/N of the memory budget. An upload needs twice that, and a sweep three times."""
+MAX_DELETION_DELAY_S = 24 * 3600.0
+"""Time for which a retired object stays in the bucket, for running backups and lagging replicas."""
+DELETION_DELAY_FRACTION = 1 / 4
+"""Upper limit on that time, as a fraction of ``erase-within``."""
+
+
+class ColdTier:
+    """The cold tier of a node that has a bucket.
+
+    Attributes:
+        leader_tasks: The tasks that the active leader must call periodically.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: Config,
+        group: GroupHandle,
+        bucket: Bucket,
+        reader: ColdReader,
+        cluster: str,
+        placement: Callable[[], Placement],
+        rng: Random,
+    ) -> None:
+        assert config.bucket is not None
+        self._group = group
+        self._bucket = bucket
+        self._reader = reader
+        pacer = self._pacer = Pacer(group.metrics)
+        owner = self._owner = PrefixOwner(group, bucket, config.bucket, cluster, placement, rng)
+        object_bytes = min(MAX_OBJECT_BYTES, config.limits.memory_budget // OBJECT_BUDGET_DIVISOR)
+        uploader = self.uploader = Uploader(group, bucket, owner, pacer, rng, object_bytes)
+        sweeper = self.sweeper = Sweeper(
+            group=group,
+            bucket=bucket,
+            owner=owner,
+            uploader=uploader,
+            reader=reader,
+            pacer=pacer,
+            deletion_delay_s=min(MAX_DELETION_DELAY_S, config.erase_within_s * DELETION_DELAY_FRACTION),
+        )
+        self.leader_tasks: dict[str, Task] = {
+            "bucket-claim": owner.confirm,
+            "bucket-sweep": sweeper.sweep_if_due,
+            "bucket-purge": sweeper.finish_purge,
+        }
+        if config.pack_after_s is not None:
+            selector = StreamSelector(group, config.policies, config.pack_after_s, pacer)
+            self.leader_tasks["offloader"] = Offloader(group, selector, uploader, pacer).run_round
+
+    async def check_access(self) -> None:
+        """Raise ConfigError if the bucket does not exist or rejects the credentials. Tolerate an outage."""
+        await _check_at_startup(check_access(self._bucket))
+
+    async def check_url(self) -> None:
+        """Raise ConfigError if the cluster's objects are in another bucket. Call this after catching up."""
+        await _check_at_startup(self._owner.check_url())
+
+    async def run(self) -> None:
+        """Free the pending object whenever this node is not the leader, until cancelled."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            if not self._group.is_leader:
+                self.uploader.discard()
+
+    def collect_metrics(self) -> Iterator[Metric]:
+        """Yield the cold tier's metric families."""
+        state, sweeper = self._group.view.bucket_state(), self.sweeper
+        yield gauge("bucket_objects", "Objects that hold data of this shard.", state.live_objects)
+        yield gauge("bucket_bytes", "Size of the objects that hold data of this shard.", state.live_bytes)
+        inherited_help = "Objects under another prefix whose blocks this shard has yet to copy."
+        yield gauge("bucket_inherited_objects", inherited_help, state.inherited_objects)
+        yield counter("bucket_uploaded_bytes", "Bytes that this node uploaded.", self.uploader.uploaded_bytes)
+        upload_help = "Duration of the running upload with all its retries, or 0."
+        yield gauge("bucket_upload_age_seconds", upload_help, self.uploader.upload_age_s)
+        yield gauge("bucket_sweep_age_seconds", "Time since the start of the last complete sweep.", sweeper.age_s)
+        yield gauge("bucket_sweep_interval_seconds", "Time between the starts of sweeps.", sweeper.interval_s)
+        yield self._pacer.collect_metric()
+        yield from self._reader.collect_metrics()
+
+
+async def _check_at_startup(check: Awaitable[None]) -> None:
+    try:
+        await check
+    except BucketRefused as error:
+        raise ConfigError(f"bucket: {error}") from None
+    except Unavailable as error:
+        log.warning("the bucket is unavailable; starting without old data", extra={"fields": {"error": str(error)}})
+
+
+def check_no_cold_data(state: BucketState) -> None:
+    """Raise ConfigError if a node without a bucket belongs to a shard that has data in one."""
+    if state.live_objects:
+        url = state.claim.url
+        raise ConfigError(
+            f"bucket: is not set, but this cluster keeps old data in {url}. Next step: set it to that URL"
+        )
