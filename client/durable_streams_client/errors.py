@@ -22,6 +22,7 @@
     ├── SequenceGapError                              an earlier batch is missing
     ├── ForkSourceError                               the fork's source does not exist or was deleted
     ├── RetentionGoneError                            the offset is no longer retained
+    ├── DataLossError                                 the data is missing from the cluster's bucket, or damaged
     ├── ResultTooLargeError                           ``read_all`` reached its size limit
     ├── SubscriptionError                             a subscription rejected the request
     │   ├── SubscriptionNotFoundError                 the subscription does not exist
@@ -242,6 +243,12 @@ class RetentionGoneError(_OffsetError):
     """The offset is no longer retained or belongs to another stream. Retained data starts at ``offset``."""
 
     code = "offset_gone"
+
+
+class DataLossError(DurableStreamError):
+    """Data that the request needs is missing from the cluster's bucket, or damaged. An operator must repair it."""
+
+    code = "data_loss"
 
 
 class SubscriptionError(DurableStreamError):

@@ -11,6 +11,7 @@ from durable_streams_cluster.api.interface import BadOffset, OffsetGone, ReadRej
 from durable_streams_cluster.api.validation import BadRequest, describe_gone_offset
 from durable_streams_cluster.common.errors import (
     ClusterError,
+    DataLoss,
     Forbidden,
     OutcomeUnknown,
     Overloaded,
@@ -69,6 +70,7 @@ GRPC_STATUS_NAMES: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.STORAGE_FULL: "RESOURCE_EXHAUSTED",
     Error.UNAVAILABLE: "UNAVAILABLE",
     Error.OUTCOME_UNKNOWN: "UNKNOWN",
+    Error.DATA_LOSS: "DATA_LOSS",
     Error.UNAUTHENTICATED: "UNAUTHENTICATED",
     Error.PERMISSION_DENIED: "PERMISSION_DENIED",
     Error.SUBSCRIPTION: "FAILED_PRECONDITION",
@@ -118,6 +120,8 @@ def _encode_cluster_error(error: ClusterError) -> Error:
         code, retry_after_s = Error.STORAGE_FULL, error.retry_after_s
     elif isinstance(error, OutcomeUnknown):
         code, retry_after_s = Error.OUTCOME_UNKNOWN, 0
+    elif isinstance(error, DataLoss):
+        code, retry_after_s = Error.DATA_LOSS, 0
     elif isinstance(error, Unauthenticated):
         code, retry_after_s = Error.UNAUTHENTICATED, 0
     elif isinstance(error, Forbidden):

@@ -13,6 +13,7 @@ from durable_streams_cluster.api.interface import BadOffset, OffsetGone, Page, R
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, describe_gone_offset
 from durable_streams_cluster.common.errors import (
     ClusterError,
+    DataLoss,
     Forbidden,
     OutcomeUnknown,
     Overloaded,
@@ -167,6 +168,8 @@ def from_error(
         return problem(429, "overloaded", str(error), (integer_header(b"retry-after", error.retry_after_s),))
     if isinstance(error, StorageFull):
         return problem(507, "storage_full", str(error), (integer_header(b"retry-after", error.retry_after_s),))
+    if isinstance(error, DataLoss):
+        return problem(500, "data_loss", str(error))
     if isinstance(error, OutcomeUnknown):
         if plain_append:
             return problem(409, "outcome_unknown", str(error))

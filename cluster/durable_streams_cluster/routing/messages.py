@@ -26,6 +26,7 @@ from durable_streams_cluster.api.interface import (
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import (
     ClusterError,
+    DataLoss,
     Forbidden,
     OutcomeUnknown,
     Overloaded,
@@ -245,7 +246,17 @@ _RESULT_TYPES = (*get_args(Outcome), *_READ_RESULT_TYPES, bytes, type(None), _Fa
 _RESULT_DECODERS = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in _RESULT_TYPES}
 _ERROR_TYPES: dict[str, Any] = {
     kind.__name__: kind
-    for kind in (BadRequest, Forbidden, OutcomeUnknown, Overloaded, OverQuota, ShuttingDown, StorageFull, Unavailable)
+    for kind in (
+        BadRequest,
+        DataLoss,
+        Forbidden,
+        OutcomeUnknown,
+        Overloaded,
+        OverQuota,
+        ShuttingDown,
+        StorageFull,
+        Unavailable,
+    )
 }
 
 

@@ -1764,6 +1764,8 @@ class Error(_message.Message):
         """The writer lease was never acquired, or was released."""
         TOO_MANY_LEASES: Error._Code.ValueType  # 29
         """The stream already has `max_leases` producer leases."""
+        DATA_LOSS: Error._Code.ValueType  # 30
+        """Data that the request needs is missing from the bucket, or damaged. A retry fails until an operator repairs it."""
 
     class Code(_Code, metaclass=_CodeEnumTypeWrapper): ...
     CODE_UNSPECIFIED: Error.Code.ValueType  # 0
@@ -1828,6 +1830,8 @@ class Error(_message.Message):
     """The writer lease was never acquired, or was released."""
     TOO_MANY_LEASES: Error.Code.ValueType  # 29
     """The stream already has `max_leases` producer leases."""
+    DATA_LOSS: Error.Code.ValueType  # 30
+    """Data that the request needs is missing from the bucket, or damaged. A retry fails until an operator repairs it."""
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int

@@ -239,6 +239,7 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
     pb.Error.SOURCE_NOT_FOUND: lambda e: errors.ForkSourceError(e.message, "source_not_found"),
     pb.Error.SOURCE_DELETED: lambda e: errors.ForkSourceError(e.message, "source_deleted"),
     pb.Error.OFFSET_GONE: lambda e: errors.RetentionGoneError(e.message, e.offset),
+    pb.Error.DATA_LOSS: lambda e: errors.DataLossError(e.message),
     pb.Error.OVERLOADED: lambda e: errors.OverloadedError(
         e.message, e.retry_after_ms / 1000, is_over_quota=e.over_quota
     ),

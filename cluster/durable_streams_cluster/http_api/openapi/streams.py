@@ -120,6 +120,7 @@ LOOKUP_ERRORS = (*_PATH_ERRORS, Error(410, "deleted"))
 """The errors of every operation on an existing stream."""
 NOT_ACCEPTABLE = Error(406, "not_acceptable")
 OFFSET_GONE = Error(410, "offset_gone", [FIRST_OFFSET])
+DATA_LOSS = Error(500, "data_loss")
 
 # ------------------------------------------------------------------------------------------------------------- requests
 
@@ -240,6 +241,7 @@ _CREATE = Operation(
         *BODY_ERRORS,
         *WRITE_ERRORS,
         Error(400, "invalid_json"),
+        DATA_LOSS,
         Error(404, "source_not_found"),
         Error(409, "config_mismatch"),
         Error(409, "content_type_mismatch"),
@@ -314,7 +316,7 @@ def _describe_read(views: Mapping[str, str]) -> Operation:
         scopes="`read`",
         parameters=[_PATH, READ_FROM, LIVE, *EXTENDED_READ_OPTIONS, *([view] if views else []), *READ_OPTIONS],
         responses=describe_page("A page in the stream's content type, or events.", EXTENDED_READ_HEADERS, content),
-        errors=[*LOOKUP_ERRORS, NOT_ACCEPTABLE, OFFSET_GONE, Error(413, "too_large")],
+        errors=[*LOOKUP_ERRORS, NOT_ACCEPTABLE, OFFSET_GONE, Error(413, "too_large"), DATA_LOSS],
     )
 
 
@@ -376,6 +378,7 @@ _UPDATE = Operation(
         Error(412, "metadata_version_mismatch"),
         _EXISTS,
         Error(413, "stream_full"),
+        DATA_LOSS,
     ],
 )
 _DELETE = Operation(
