@@ -29,6 +29,7 @@ from durable_streams_cluster.streams.metadata import (
     StreamMeta,
     StreamRef,
 )
+from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
@@ -76,6 +77,10 @@ PIN = c.Pin(FORK_REF, "a/b", FORK, "text/plain", "me", c.ResolvedFork(9, 8, 12))
 ORIGIN = ForkOrigin(
     ForkParent(StreamRef(7, 9), "s", 8, (1,)), "a/b", 60, None, (Generation(1, 0),), META.inherited, 2, 5
 )
+CLAIM = PrefixClaim("p", "s3://b", "c-1", ("n1:1",))
+ROW = ObjectRow(3, "p", "name", 100, True, 900)
+EXTENT = ColdExtent(4, 8, BlockId(FORK_REF, 2, 8), 3, 10, 40, b"key", 900, 5, 6, True)
+BUCKET = BucketState(CLAIM, 3, 2, 100, 1, 900, 4)
 COMMANDS = [
     c.Create("a/b", "text/plain", 60, None, True, b"\x00body", FORK),
     c.Create(
@@ -120,6 +125,12 @@ COMMANDS = [
     c.FinishRecovery(900),
     c.Pack("a/b", 9, 4, 8, b"b"),
     c.Purge(3),
+    c.ClaimPrefix(PrefixClaim(), CLAIM),
+    c.AddObject(ROW, (EXTENT.block,)),
+    c.Offload(EXTENT),
+    c.RetireObject(3),
+    c.ForgetObject(3),
+    c.FinishSweep(900, 2),
 ]
 
 
@@ -178,6 +189,10 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
     "usage": (OwnerUsage(3, 1_234), codecs.encode_usage(OwnerUsage(3, 1_234)), codecs.decode_usage),
     "intent": (ForkIntent(PIN, 900), codecs.encode_intent(ForkIntent(PIN, 900)), codecs.decode_intent),
     "pin": (STORED_PIN, codecs.encode_pin(STORED_PIN), codecs.decode_pin),
+    "cold extent": (EXTENT, codecs.encode_cold_extent(EXTENT), codecs.decode_cold_extent),
+    "bucket state": (BUCKET, codecs.encode_bucket_state(BUCKET), codecs.decode_bucket_state),
+    "object row": (ROW, codecs.encode_object_row(ROW), codecs.decode_object_row),
+    "object blocks": ([EXTENT.block], codecs.encode_object_blocks([EXTENT.block]), codecs.decode_object_blocks),
     "membership": (MEMBERSHIP, codecs.encode_membership(MEMBERSHIP), codecs.decode_membership),
 } | {
     f"command {number} {type(command).__name__}": (
@@ -189,9 +204,9 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
 }
 GOLDEN = {
     "meta": (
-        "01dc0023a3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393a170"
+        "01dc0024a3612f62aa746578742f706c61696e94c03cc093a67372632fc3a992020503cd03e8cd07d00c92920100920308c2c393a170"
         "0405c402ff313cc096920709a67372632fc3a9089101090702c201cdf2300908cd03e8a8746f6b656e20c3a9960b0805cd038404cd03"
-        "b6920c06099192090acd07d00005029294c0cd1388cd07d0039492a17004cd03e8cd05dc00c391949207090008c00090"
+        "b6920c06099192090acd07d00005029294c0cd1388cd07d0039492a17004cd03e8cd05dc00c391949207090008c0009000"
     ),
     "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
     "producer": "019504050cc402342002",
@@ -248,6 +263,16 @@ GOLDEN = {
     "command 25 FinishRecovery": "0191929202039232cd0384",
     "command 26 Pack": "019192920203963ca3612f62090408c40162",
     "command 27 Purge": "019192920203924603",
+    "cold extent": "019b0408939205cd01010208030a28c4036b6579cd03840506c3",
+    "bucket state": "019794a170a673333a2f2f62a3632d3191a46e313a3103026401cd038404",
+    "object row": "019703a170a46e616d6564c3cd0384c400",
+    "object blocks": "0191939205cd01010208",
+    "command 28 ClaimPrefix": "019192920203933d94a0a0a09094a170a673333a2f2f62a3632d3191a46e313a31",
+    "command 29 AddObject": "019192920203933e9703a170a46e616d6564c3cd0384c40091939205cd01010208",
+    "command 30 Offload": "019192920203923f9b0408939205cd01010208030a28c4036b6579cd03840506c3",
+    "command 31 RetireObject": "019192920203924003",
+    "command 32 ForgetObject": "019192920203924103",
+    "command 33 FinishSweep": "0191929202039342cd038402",
 }
 
 

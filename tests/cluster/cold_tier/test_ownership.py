@@ -1,0 +1,108 @@
+"""A copy of a cluster never deletes or overwrites the objects of the original."""
+
+from typing import Any
+
+import pytest
+
+from durable_streams_cluster.cold_tier.ownership import Placement
+from durable_streams_cluster.cold_tier.tier import check_no_cold_data
+from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.streams.commands import Delete
+from tests.cluster.cold_tier.harness import BODY, HOME, ColdNode, MemoryBucket, start_cold_node
+
+pytestmark = pytest.mark.loop("virtual")
+
+THREE = Placement("n1:1", "/data", ("n2:1", "n3:1"), ("n2:1", "n3:1"), ())
+
+
+async def start_original(placement: Placement = HOME) -> ColdNode:
+    node = await start_cold_node(placement=placement)
+    await node.write("kept")
+    await node.write("deleted")
+    await node.offload()
+    return node
+
+
+@pytest.mark.parametrize(
+    ("original", "options"),
+    [
+        pytest.param(HOME, {"cluster": "c-2"}, id="unsafe recovery"),
+        pytest.param(HOME, {"placement": HOME._replace(address="n1:5000")}, id="other port"),
+        pytest.param(HOME, {"placement": HOME._replace(directory="/copy")}, id="other directory"),
+        pytest.param(THREE, {"placement": Placement("m1:1", "/data", ("m2:1", "n3:1"), ("m2:1",), ())}, id="majority"),
+    ],
+)
+async def test_copy_takes_over_objects_without_deleting_them(original: Placement, options: dict[str, Any]) -> None:
+    node = await start_original(original)
+    before = dict(node.bucket.objects)
+    copy = await node.copy(**options)
+    await copy.tier.leader_tasks["bucket-claim"]()
+    assert copy.state.inherited_objects == 1
+    assert await copy.content("kept") == 10 * BODY
+    await copy.streams.submit(Delete("deleted"))
+    await copy.sweep(6)
+    assert before.items() <= node.bucket.objects.items()
+    assert (copy.state.inherited_objects, copy.state.live_objects) == (0, 1)
+    for path in before:
+        del node.bucket.objects[path]
+    assert await (await copy.copy(**options)).content("kept") == 10 * BODY
+
+
+@pytest.mark.parametrize(
+    ("original", "later"),
+    [
+        pytest.param(HOME, HOME, id="restart"),
+        pytest.param(HOME, Placement("m1:1", "/moved", (), (), ("n1:4439",)), id="moved-from"),
+        pytest.param(HOME, HOME._replace(peer_addresses=("n2:1",)), id="first peer joins"),
+        pytest.param(THREE, THREE._replace(address="m1:1", directory="/moved"), id="one member moves"),
+        pytest.param(THREE, Placement("n2:1", "/other", (), (), ()), id="cluster shrinks"),
+    ],
+)
+async def test_keeps_prefix(original: Placement, later: Placement) -> None:
+    node = await start_original(original)
+    restarted = await node.copy(placement=later)
+    await restarted.sweep()
+    assert restarted.state.claim.prefix == node.state.claim.prefix
+    assert restarted.state.claim.locations == later.locations
+
+
+@pytest.mark.parametrize("is_original_writing", [False, True])
+async def test_copy_at_same_location_notices_running_original(is_original_writing: bool) -> None:
+    node = await start_original()
+    copy = await node.copy()
+    for path in ("kept", "deleted"):
+        await copy.streams.submit(Delete(path))
+    if is_original_writing:
+        await node.write("new")
+        await node.offload()
+    for _ in range(6):
+        await copy.sweep()
+        await node.tier.sweeper.sweep()
+    assert copy.state.claim.prefix != node.state.claim.prefix
+    restarted = await node.copy()
+    for path in ("kept", "deleted", *["new"] * is_original_writing):
+        assert await restarted.content(path) == 10 * BODY
+
+
+async def test_rejects_bucket_that_lacks_the_objects() -> None:
+    node = await start_original()
+    moved = await node.copy(bucket=MemoryBucket(), url="s3://other")
+    with pytest.raises(ConfigError, match="keeps old data in s3://bucket, and s3://other lacks"):
+        await moved.tier.check_url()
+    await moved.write("new")
+    with pytest.raises(ConfigError):
+        await moved.offload()
+    assert not moved.bucket.objects
+    moved.bucket.objects |= node.bucket.objects
+    await moved.sweep()
+    assert (moved.state.claim.url, moved.state.claim.prefix) == ("s3://other", node.state.claim.prefix)
+
+
+async def test_starts_during_outage_but_not_without_setting() -> None:
+    node = await start_original()
+    restarted = await node.copy(url="s3://other")
+    node.bucket.is_down = True
+    await restarted.tier.check_access()
+    await restarted.tier.check_url()
+    with pytest.raises(ConfigError, match="is not set, but this cluster keeps old data in s3://bucket"):
+        check_no_cold_data(node.state)
