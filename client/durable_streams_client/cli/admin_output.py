@@ -2,10 +2,11 @@
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import copy
 
 from durable_streams_client.cli.output import format_table_lines, printable
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusResponse
-from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeResponse, NodeStatusResponse
+from durable_streams_proto.v1.peer_pb2 import BucketStatus, Member, MemberChangeResponse, NodeStatusResponse
 
 _ROLES: Mapping[int, str] = {
     NodeStatusResponse.FOLLOWER: "follower",
@@ -28,7 +29,7 @@ def status_text(response: StatusResponse) -> str:
     header = "NODE MEMBER ROLE STATE ADDRESS TERM FIRST LAST COMMITTED APPLIED LAG DISK VERSION"
     notes = []
     for group in _groups(response):
-        notes += _group_notes(group)
+        notes += _group_notes(group) + _bucket_notes(group)
         for row in group.members:
             name = f"{row.member.node} of shard {group.shard}" if group.HasField("shard") else row.member.node
             if not row.reachable:
@@ -113,6 +114,8 @@ def _shard_state(shard: StatusResponse) -> str:
         return "unavailable"
     if _is_rejecting_appends(shard):
         return "rejecting appends"
+    if any(row.report.bucket.upload_failing or row.report.bucket.lost_blocks for row in shard.members):
+        return "degraded"
     return "healthy" if all(_state(row) == "ready" for row in shard.members) else "degraded"
 
 
@@ -134,6 +137,32 @@ def _group_notes(group: StatusResponse) -> list[str]:
     if group.leader_confirmed:
         return []
     return [group.error or (f"shard {group.shard}: {_STALE_NOTICE}" if group.HasField("shard") else _STALE_NOTICE)]
+
+
+def _merge_bucket_status(group: StatusResponse) -> BucketStatus | None:
+    """Return the bucket status of the most up-to-date member with the problems of all, or None without a bucket."""
+    reports = [row.report for row in group.members if row.report.HasField("bucket")]
+    if not reports:
+        return None
+    merged = copy(max(reports, key=lambda report: report.applied_index).bucket)
+    merged.upload_failing = any(report.bucket.upload_failing for report in reports)
+    merged.lost_blocks = sum(report.bucket.lost_blocks for report in reports)
+    return merged
+
+
+def _bucket_notes(group: StatusResponse) -> list[str]:
+    if (bucket := _merge_bucket_status(group)) is None:
+        return []
+    size = f"{bucket.live_objects} live objects, {bucket.live_bytes / _GIB:.1f} GiB"
+    notes = [f"{bucket.url}, prefix {bucket.prefix or '-'}, {size}"]
+    if bucket.inherited_objects:
+        notes.append(f"the old prefix is still needed for {bucket.inherited_objects} inherited objects")
+    if bucket.upload_failing:
+        notes.append("uploads are failing; the leader's log has the cause")
+    if bucket.lost_blocks:
+        notes.append(f"{bucket.lost_blocks} reads found a missing or damaged block; the logs name the objects")
+    name = f"bucket of shard {group.shard}" if group.HasField("shard") else "bucket"
+    return [f"{name}: {note}" for note in notes]
 
 
 def _member_table(
@@ -205,6 +234,8 @@ def status_json(response: StatusResponse) -> str:
         fields = _cluster_fields(group)
         if group.HasField("shard"):
             fields |= {"state": _shard_state(group), "streams": _count_streams(group)}
+        if (bucket := _merge_bucket_status(group)) is not None:
+            fields["bucket"] = {name: getattr(bucket, name) for name in bucket.DESCRIPTOR.fields_by_name}
         return fields | {"members": [_member_fields(row.member) | _status_fields(row) for row in group.members]}
 
     return _groups_json(response, describe)

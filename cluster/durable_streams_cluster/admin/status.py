@@ -16,7 +16,7 @@ from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.transport.interface import PeerRpc
 from durable_streams_cluster.transport.rpc_codec import members_to_wire
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
-from durable_streams_proto.v1.peer_pb2 import ErasureStatus, FollowerProgress, NodeStatusResponse, Traffic
+from durable_streams_proto.v1.peer_pb2 import BucketStatus, ErasureStatus, FollowerProgress, NodeStatusResponse, Traffic
 
 READ_BARRIER_TIMEOUT_S = 1.0
 """Timeout of the read barrier before a status report. If it expires, the reported membership may be stale."""
@@ -79,6 +79,7 @@ class StatusReporter:
         rpc: PeerRpc | None,
         relocation: Relocation | None = None,
         eraser: Eraser | None = None,
+        bucket: Callable[[], BucketStatus] | None = None,
     ) -> None:
         """Initialize the reporter. ``rpc`` is None on a node that cannot have peers, and ``eraser`` in memory."""
         self._stored_identity = stored_identity
@@ -87,6 +88,7 @@ class StatusReporter:
         self._traffic = traffic
         self._rpc = rpc
         self._eraser = eraser
+        self._bucket = bucket
         self._relocation = relocation or Relocation()
         self._rounds = SharedRounds(partial(self._collect, members_only=False))
 
@@ -119,6 +121,7 @@ class StatusReporter:
             traffic=self._traffic(),
             streams=state.streams,
             erasure=self._eraser.status() if self._eraser else ErasureStatus(completed_purge=state.last_purge),
+            bucket=self._bucket() if self._bucket else None,
             followers=[FollowerProgress(node=node, match_index=progress.match) for node, progress in followers.items()],
         )
 

@@ -58,7 +58,7 @@ class ColdReader:
         self._downloads: dict[bytes, asyncio.Task[None]] = {}
         """The running download of each block, by the block's key."""
         self._holders = Counter[bytes]()
-        self._held_bytes = self._cached_bytes = self._lost_count = 0
+        self._held_bytes = self._cached_bytes = self.lost_count = 0
         self._released = asyncio.Event()
         self._admission = WorkQueue()
         self._request_permits = WorkQueue(MAX_REQUESTS)
@@ -121,7 +121,7 @@ class ColdReader:
 
     def report_lost(self, extent: ColdExtent) -> DataLoss:
         """Count and log a block that is missing or damaged, and return the error for the client."""
-        self._lost_count += 1
+        self.lost_count += 1
         meta, row = self._view.meta(extent.block.ref), self._view.object_row(extent.object_number)
         fields = {"path": meta and meta.path, "start": extent.start, "end": extent.end, "object": row and row.path}
         log.error("block is missing from the bucket or damaged", extra={"fields": fields})
@@ -132,7 +132,7 @@ class ColdReader:
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the reader's metric families."""
         lost_help = "Attempts to read a block that is missing from the bucket or damaged."
-        yield counter("bucket_lost_blocks", lost_help, self._lost_count)
+        yield counter("bucket_lost_blocks", lost_help, self.lost_count)
         yield gauge(
             "bucket_cache_bytes", "Memory of the blocks that were downloaded from the bucket.", self._cached_bytes
         )

@@ -337,6 +337,7 @@ class NodeStatusResponse(_message.Message):
     STREAMS_FIELD_NUMBER: _builtins.int
     APPEND_REJECTION_FIELD_NUMBER: _builtins.int
     ERASURE_FIELD_NUMBER: _builtins.int
+    BUCKET_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     instance_id: _builtins.int
     version: _builtins.str
@@ -371,6 +372,10 @@ class NodeStatusResponse(_message.Message):
     def traffic(self) -> Global___Traffic: ...
     @_builtins.property
     def erasure(self) -> Global___ErasureStatus: ...
+    @_builtins.property
+    def bucket(self) -> Global___BucketStatus:
+        """Absent if the node has no bucket."""
+
     def __init__(
         self,
         *,
@@ -393,14 +398,60 @@ class NodeStatusResponse(_message.Message):
         streams: _builtins.int = ...,
         append_rejection: _builtins.str = ...,
         erasure: Global___ErasureStatus | None = ...,
+        bucket: Global___BucketStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["erasure", b"erasure", "traffic", b"traffic"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bucket", b"bucket", "erasure", b"erasure", "traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "erasure", b"erasure", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "bucket", b"bucket", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "erasure", b"erasure", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatusResponse: _TypeAlias = NodeStatusResponse  # noqa: Y015
+
+@_typing.final
+class BucketStatus(_message.Message):
+    """A shard's use of its bucket, according to one member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URL_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    LIVE_OBJECTS_FIELD_NUMBER: _builtins.int
+    LIVE_BYTES_FIELD_NUMBER: _builtins.int
+    INHERITED_OBJECTS_FIELD_NUMBER: _builtins.int
+    UPLOAD_FAILING_FIELD_NUMBER: _builtins.int
+    LOST_BLOCKS_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    """The member's `bucket` setting."""
+    prefix: _builtins.str
+    """The prefix under which the shard writes and deletes objects. Empty until the first leader has claimed one."""
+    live_objects: _builtins.int
+    """The number and the total size of the objects that hold data."""
+    live_bytes: _builtins.int
+    inherited_objects: _builtins.int
+    """The live objects under other prefixes. Those prefixes are needed until this is 0."""
+    upload_failing: _builtins.bool
+    """Whether an attempt of the member's running upload has failed. Only the leader uploads."""
+    lost_blocks: _builtins.int
+    """The member's attempts to read a missing or damaged block since it started."""
+    def __init__(
+        self,
+        *,
+        url: _builtins.str = ...,
+        prefix: _builtins.str = ...,
+        live_objects: _builtins.int = ...,
+        live_bytes: _builtins.int = ...,
+        inherited_objects: _builtins.int = ...,
+        upload_failing: _builtins.bool = ...,
+        lost_blocks: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inherited_objects", b"inherited_objects", "live_bytes", b"live_bytes", "live_objects", b"live_objects", "lost_blocks", b"lost_blocks", "prefix", b"prefix", "upload_failing", b"upload_failing", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BucketStatus: _TypeAlias = BucketStatus  # noqa: Y015
 
 @_typing.final
 class ErasureStatus(_message.Message):

@@ -115,3 +115,29 @@ def test_status_json() -> None:
         4,
     )
     assert unreachable.keys() == learner.keys() == leader.keys()
+
+
+def test_status_shows_latest_bucket_state_and_problems_of_all_members() -> None:
+    response = status()
+    leader, _, learner = (row.report.bucket for row in response.members)
+    leader.url, leader.prefix, leader.live_objects, leader.live_bytes = "s3://b/p", "objects-1", 130, 2 * GIB
+    learner.url, learner.prefix, learner.live_objects = "s3://b/p", "objects-0", 7
+    summary = "bucket: s3://b/p, prefix objects-1, 130 live objects, 2.0 GiB"
+    assert [line for line in admin_output.status_text(response).splitlines() if "bucket" in line] == [summary]
+
+    leader.inherited_objects, leader.upload_failing, leader.lost_blocks, learner.lost_blocks = 5, True, 1, 2
+    assert [line for line in admin_output.status_text(response).splitlines() if "bucket" in line] == [
+        summary,
+        "bucket: the old prefix is still needed for 5 inherited objects",
+        "bucket: uploads are failing; the leader's log has the cause",
+        "bucket: 3 reads found a missing or damaged block; the logs name the objects",
+    ]
+    assert json.loads(admin_output.status_json(response))["bucket"] == {
+        "url": "s3://b/p",
+        "prefix": "objects-1",
+        "live_objects": 130,
+        "live_bytes": 2 * GIB,
+        "inherited_objects": 5,
+        "upload_failing": True,
+        "lost_blocks": 3,
+    }

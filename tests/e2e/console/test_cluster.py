@@ -55,6 +55,31 @@ def test_shows_every_member_in_one_table(console: Console, deployment: Deploymen
     console.check_accessibility()
 
 
+def test_shows_bucket_and_its_problems(console: Console, empty_deployment: Deployment) -> None:
+    page = console.open(empty_deployment, "#/cluster")
+    expect(health(page)).to_have_text("Healthy")
+    expect(page.get_by_role("heading", name="Bucket")).to_be_hidden()
+    status = empty_deployment.http.get(STATUS).json()
+    bucket = status["shards"][0]["bucket"] = {
+        "url": "s3://history/streams",
+        "prefix": "objects-5f0c2a9e41d7b863",
+        "liveObjects": 1300,
+        "liveBytes": 20 * 2**30,
+        "inheritedObjects": 12,
+        "uploadFailing": True,
+        "lostBlocks": 0,
+    }
+    replace_status(page, status)
+    row = page.get_by_role("row").filter(has_text="s3://history/streams")
+    for text in ("objects-5f0c2a9e41d7b863", "1,300", "20 GiB", "Uploads failing", "The old prefix is still needed"):
+        expect(row).to_contain_text(text)
+    expect(health(page)).to_have_text("Degraded")
+    console.check_accessibility()
+    console.screenshot("cluster-bucket")
+    bucket["lostBlocks"] = 1
+    expect(row).to_contain_text("Blocks lost")
+
+
 def test_shows_leader_kill_and_recovery(console: Console, deployment: Deployment) -> None:
     old_leader = deployment.leader()
     page = console.open(deployment, "#/cluster", node=followers(deployment)[0])

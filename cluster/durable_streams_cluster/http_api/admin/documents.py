@@ -71,7 +71,23 @@ def _describe_shard(shard: StatusResponse) -> Json:
         "leaderConfirmed": shard.leader_confirmed,
         "error": shard.error or None,
         "streams": max(reports, key=lambda report: report.applied_index).streams if reports else None,
+        "bucket": _describe_bucket([report for report in reports if report.HasField("bucket")]),
         "members": [_describe_member(row) for row in shard.members],
+    }
+
+
+def _describe_bucket(reports: list[NodeStatusResponse]) -> Json | None:
+    if not reports:
+        return None
+    latest = max(reports, key=lambda report: report.applied_index).bucket
+    return {
+        "url": latest.url,
+        "prefix": latest.prefix,
+        "liveObjects": latest.live_objects,
+        "liveBytes": latest.live_bytes,
+        "inheritedObjects": latest.inherited_objects,
+        "uploadFailing": any(report.bucket.upload_failing for report in reports),
+        "lostBlocks": sum(report.bucket.lost_blocks for report in reports),
     }
 
 

@@ -53,6 +53,17 @@ _MEMBER = record(
         "lag": explain(nullable(integer()), "Committed entries that the member lacks, if the leader responded."),
     }
 )
+_BUCKET = record(
+    {
+        "url": STRING,
+        "prefix": explain(STRING, "The prefix under which the shard writes and deletes objects."),
+        "liveObjects": integer(),
+        "liveBytes": integer(),
+        "inheritedObjects": explain(integer(), "Live objects under old prefixes, which are needed until this is 0."),
+        "uploadFailing": BOOLEAN,
+        "lostBlocks": explain(integer(), "Attempts to read a missing or damaged block since the members started."),
+    }
+)
 _SHARD = record(
     {
         "id": integer(),
@@ -61,6 +72,7 @@ _SHARD = record(
         "leaderConfirmed": explain(BOOLEAN, "If false, the leader may have failed and `members` may be stale."),
         "error": explain(nullable(STRING), "Why the serving node cannot use the shard."),
         "streams": explain(nullable(integer()), "The number of streams, if a member responded."),
+        "bucket": explain(nullable(_BUCKET), "Null unless a member with a bucket responded."),
         "members": array(_MEMBER),
     }
 )

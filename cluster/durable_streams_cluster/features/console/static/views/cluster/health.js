@@ -11,7 +11,7 @@ const REJECTING_APPENDS = { label: "Rejecting appends", tone: "danger" };
  */
 export function assessHealth({ shards, nodes }) {
   const down = shards.filter((shard) => !isAvailable(shard)).length;
-  if (down === 0) return assessNodes(nodes);
+  if (down === 0) return assessAvailable(shards, nodes);
   const label = shards.length === 1 ? "No leader" : `${down} ${down === 1 ? "shard" : "shards"} unavailable`;
   return { label, tone: "danger" };
 }
@@ -23,7 +23,8 @@ export function assessHealth({ shards, nodes }) {
  * @returns {Health}
  */
 export function assessShard(shard, nodes) {
-  return isAvailable(shard) ? assessNodes(nodes) : { label: "Unavailable", tone: "danger", detail: shard.error };
+  if (!isAvailable(shard)) return { label: "Unavailable", tone: "danger", detail: shard.error };
+  return assessAvailable([shard], nodes);
 }
 
 /** Return whether a shard serves requests. Followers name a dead leader until their election timeout. */
@@ -31,9 +32,22 @@ export function isAvailable({ leader, leaderConfirmed }) {
   return leader !== null && leaderConfirmed;
 }
 
-function assessNodes(nodes) {
+/**
+ * Return the health of a shard's bucket.
+ * @param {object} bucket The `bucket` of an entry of `shards` in the status.
+ * @returns {Health}
+ */
+export function assessBucket({ lostBlocks, uploadFailing, inheritedObjects }) {
+  const detail = inheritedObjects > 0 ? "The old prefix is still needed." : undefined;
+  if (lostBlocks > 0) return { label: "Blocks lost", tone: "danger", detail };
+  if (uploadFailing) return { label: "Uploads failing", tone: "warning", detail };
+  return { label: "OK", tone: "success", detail };
+}
+
+function assessAvailable(shards, nodes) {
   if (nodes.some((node) => node.appendRejection)) return REJECTING_APPENDS;
-  const isHealthy = nodes.every((node) => assessNode(node).tone === "success");
+  const buckets = shards.filter((shard) => shard.bucket).map((shard) => assessBucket(shard.bucket));
+  const isHealthy = [...nodes.map(assessNode), ...buckets].every(({ tone }) => tone === "success");
   return isHealthy ? { label: "Healthy", tone: "success" } : { label: "Degraded", tone: "warning" };
 }
 

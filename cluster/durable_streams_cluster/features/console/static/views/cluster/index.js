@@ -4,6 +4,7 @@ import { badge, pageHeader, stat } from "../../components/page.js";
 import { h, loadStyles } from "../../lib/dom.js";
 import { keepUpdated } from "../../lib/live.js";
 import { patch } from "../../lib/patch.js";
+import { bucketCard } from "./bucket.js";
 import { assessHealth, isAvailable } from "./health.js";
 import { membersCard } from "./members.js";
 import { countReachable, shardsCard } from "./shards.js";
@@ -22,6 +23,7 @@ export async function render({ root, signal }) {
   const members = h("div", { class: "stack" });
   const cardsByShard = new Map();
   const overview = shardsCard();
+  let buckets;
   let charts;
   let isSharded;
 
@@ -42,6 +44,8 @@ export async function render({ root, signal }) {
       }
       cardsByShard.get(shard.id).update(shard, nodes);
     }
+    buckets ??= bucketCard({ isSharded });
+    buckets.update(status.shards);
     trafficHistory.record(status, Date.now());
     charts ??= trafficCharts({ hasGateway: status.gateway !== null });
     charts.setPoints(trafficHistory.points);
@@ -49,7 +53,9 @@ export async function render({ root, signal }) {
 
   const notice = await keepUpdated("v1/admin/status", update, signal);
   // The members of many shards would push the charts far down the page.
-  const sections = isSharded ? [overview.element, charts.element, members] : [members, charts.element];
+  const sections = isSharded
+    ? [overview.element, buckets.element, charts.element, members]
+    : [members, buckets.element, charts.element];
   root.append(pageHeader({ title: "Cluster", badges: [healthBadge] }), notice, summary, ...sections);
 }
 
