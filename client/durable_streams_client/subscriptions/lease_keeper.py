@@ -6,6 +6,7 @@ import logging
 from dataclasses import replace
 
 from durable_streams_client.errors import (
+    DataLossError,
     DurableStreamError,
     OutcomeUnknownError,
     RetentionGoneError,
@@ -17,11 +18,13 @@ from durable_streams_client.errors import (
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import Offset, Page, PendingStream, StreamAck, SubscriptionLeaseGrant
+from durable_streams_client.types import NOW, Offset, Page, PendingStream, StreamAck, SubscriptionLeaseGrant
 
 ACK_TIMEOUT_S = 2.0
 """The time limit of an acknowledgement with offsets, which needs the shards of all their streams."""
 HEARTBEATS_PER_LEASE = 3
+UNREADABLE_BACKOFF_MS = 60_000
+"""The backoff of a stream whose next append is lost, or is in a bucket that is unavailable."""
 
 log = logging.getLogger(__name__)
 
@@ -69,8 +72,11 @@ class SubscriptionLeaseKeeper:
             page = await self._read_retained(path)
         except StreamNotFoundError:
             page = None
-        except UnavailableError as error:
-            self._postpone_shard_of(path, error)
+        except (DataLossError, UnavailableError) as error:
+            if isinstance(error, UnavailableError) and not await self._is_shard_available(path):
+                self._postpone_shard_of(path, error)
+            else:
+                self._back_off(path, error)
             return None
         if page is not None and page.bodies:
             return page
@@ -85,6 +91,24 @@ class SubscriptionLeaseKeeper:
             fields = {"subscription": self.ref.subscription, "stream": path, "from": offset, "to": error.offset}
             log.warning("unprocessed data is no longer retained; skipping it", extra={"fields": fields})
             return await stream.read(error.offset, limit=1) if error.offset else None
+
+    async def _is_shard_available(self, path: str) -> bool:
+        """Return whether a stream's tail is readable, which never depends on the bucket."""
+        try:
+            await self._session.transport.read(path, NOW, 0, min(ACK_TIMEOUT_S, self._session.timeout()))
+        except DurableStreamError:
+            return False
+        return True
+
+    def _back_off(self, path: str, error: DurableStreamError) -> None:
+        """Report a stream as failing and retry it later, without counting a failure against its message."""
+        fields = {"subscription": self.ref.subscription, "stream": path, "error": str(error)}
+        log.warning("cannot read stream; backing off", extra={"fields": fields})
+        if (pending := self.remaining.get(path)) is not None:
+            cause = f"{type(error).__name__}: cannot read the next message"
+            # The server ignores a checkpoint with the checksum 0.
+            checkpoint = replace(pending.checkpoint, checksum=pending.checkpoint.checksum or 1, error=cause)
+            self.record(StreamAck(path, pending.offset, checkpoint, UNREADABLE_BACKOFF_MS))
 
     def _postpone_shard_of(self, path: str, error: UnavailableError) -> None:
         """Leave a shard's streams to a later claim. Retrying under this lease would hold up all other shards."""

@@ -346,7 +346,7 @@ async def test_state_view_and_event_offsets_include_inherited_events() -> None:
             offsets.append(str(lookup(deployment, path)[1].tail_offset))
         events = json.loads((await start_get(node, path)).body)
         assert [event["headers"]["offset"] for event in events] == offsets
-        view = await StateView(node.local, node.app.budget, has_remote_shards=True).read(path, decode_read(b"", {}))
+        view = await StateView(node.local, node.app.budget, has_remote_data=True).read(path, decode_read(b"", {}))
         assert [row["key"] for row in json.loads(view.body)] == ["0", "1"]
 
 

@@ -423,6 +423,7 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     # The equivalent code for Yjs documents (YJS-PROTOCOL 10).
     "OFFSET_EXPIRED": lambda e: errors.RetentionGoneError(e.message, e.text("stream-first-offset")),
     "data_loss": lambda e: errors.DataLossError(e.message),
+    "DATA_LOSS": lambda e: errors.DataLossError(e.message),
     "overloaded": lambda e: errors.OverloadedError(e.message, e.retry_after_s),
     "storage_full": lambda e: errors.StorageFullError(e.message, e.retry_after_s),
     "unavailable": lambda e: errors.UnavailableError(e.message),

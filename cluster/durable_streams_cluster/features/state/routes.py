@@ -37,9 +37,9 @@ class _HistoryTooLargeError(Exception):
 class StateView:
     """Handler of ``?view=state`` requests."""
 
-    def __init__(self, streams: StreamService, budget: ResponseBudget, *, has_remote_shards: bool) -> None:
+    def __init__(self, streams: StreamService, budget: ResponseBudget, *, has_remote_data: bool) -> None:
         self._streams = streams
-        self._has_remote_shards = has_remote_shards
+        self._has_remote_data = has_remote_data
         self._budget = budget
         self._queue = WorkQueue(MAX_CONCURRENT_READS)
 
@@ -51,9 +51,9 @@ class StateView:
             ClusterError: The stream could not be read.
         """
         until = request.at if isinstance(request.at, Offset) else None
-        # The probe validates the offset. It also waits for an unresponsive shard, which must not hold a permit that
-        # the streams of the other shards need.
-        if until is not None or self._has_remote_shards:
+        # The probe validates the offset. It also waits for an unresponsive shard or bucket, which must not hold a
+        # permit that other streams need.
+        if until is not None or self._has_remote_data:
             probe = await self._streams.read(path, until or OffsetSentinel.START, 1)
             if not isinstance(probe, Page):
                 return responses.from_read_rejection(probe)

@@ -15,9 +15,9 @@ from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.metadata import is_json
 
 
-def http_routes(streams: StreamService, host: ExtensionHost, *, has_remote_shards: bool = False) -> HttpRoutes:
+def http_routes(streams: StreamService, host: ExtensionHost, *, has_remote_data: bool = False) -> HttpRoutes:
     """Build the handler of ``?view=state``."""
-    view = StateView(streams, host.budget, has_remote_shards=has_remote_shards)
+    view = StateView(streams, host.budget, has_remote_data=has_remote_data)
     return HttpRoutes(views={"state": view.read}, description=openapi.SECTION)
 
 
@@ -36,15 +36,16 @@ def validate_events(command: Create | Append, policy: Policy) -> Iterator[None]:
 
 def _on_node(context: NodeContext) -> Contribution:
     compactor = StateCompactor(context.group, context.config.policies, context.local.cold)
+    has_remote_data = context.shards.slots.shard_count > 1 or context.config.bucket is not None
     return Contribution(
-        http=[partial(http_routes, context.streams, has_remote_shards=context.shards.slots.shard_count > 1)],
+        http=[partial(http_routes, context.streams, has_remote_data=has_remote_data)],
         tasks={"state-compaction": compactor.queue.run},
         leader_tasks={"state-compaction-scan": compactor.scan},
     )
 
 
 def _on_gateway(context: GatewayContext) -> Contribution:
-    return Contribution(http=[partial(http_routes, context.streams, has_remote_shards=True)])
+    return Contribution(http=[partial(http_routes, context.streams, has_remote_data=True)])
 
 
 FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, append_validators=[validate_events])

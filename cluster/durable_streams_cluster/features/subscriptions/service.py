@@ -316,7 +316,12 @@ class SubscriptionService:
         Returns:
             Whether the lease ended with work still pending. Until the next wake, a retry of that request succeeds.
         """
-        remote, statuses = await self._catalog.check_acks(acks, self._owner_of(lease.subscription))
+        # Checking an offset can need the bucket. A stored cursor was checked before, and must not fail the other acks.
+        checked = [
+            dataclasses.replace(ack, offset=NEVER_ACKED) if self._is_stored_cursor(lease.subscription, ack) else ack
+            for ack in acks
+        ]
+        remote, statuses = await self._catalog.check_acks(checked, self._owner_of(lease.subscription))
         dead_letters: dict[str, int] = {}
 
         def decide(subscription: IndexedSubscription) -> tuple[Change | None, bool]:
@@ -342,6 +347,13 @@ class SubscriptionService:
                 fields = {"subscription": lease.subscription, "stream": path}
                 log.warning("worker dead-lettered a message", extra={"fields": fields})
         return next_wake
+
+    def _is_stored_cursor(self, name: str, ack: StreamAck) -> bool:
+        if (subscription := self.index.by_name.get(name)) is None:
+            return False
+        path = ack.path.strip("/")
+        stream = self.index.lookup(path, subscription.remote_streams)
+        return ack.offset == self._get_progress(subscription, path, stream).acked
 
     def _owner_of(self, name: str) -> str | None:
         subscription = self.index.by_name.get(name)
@@ -372,6 +384,8 @@ class SubscriptionService:
                 offset = offsets.parse(ack.offset)
             except ValueError as error:
                 raise SubscriptionError("INVALID_OFFSET", f"{quote_value(path)}: {error}") from None
+            if ack not in statuses:
+                continue  # The offset was the stored cursor, which has advanced since.
             status = statuses[ack]
             if path not in remote:
                 # This replica may have applied more since the check. Data that is in the bucket cannot have changed.

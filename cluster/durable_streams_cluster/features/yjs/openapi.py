@@ -112,7 +112,9 @@ SECTION = Section(
                 ),
                 307: Success("The response to `offset=snapshot`.", [Header("Location", "Where to start reading.")]),
             },
-            errors=_errors([streams.NOT_ACCEPTABLE, streams.OFFSET_GONE, Error(404, "SNAPSHOT_NOT_FOUND")]),
+            errors=_errors(
+                [streams.NOT_ACCEPTABLE, streams.OFFSET_GONE, streams.DATA_LOSS, Error(404, "SNAPSHOT_NOT_FOUND")]
+            ),
         ),
         Operation(
             name="headDocument",

@@ -43,7 +43,7 @@ def method_not_allowed() -> Response:
 
 def translate_code(status: int, code: str) -> str:
     """Return the code of the Yjs protocol for an error. Codes in upper case already belong to it."""
-    if code == "outcome_unknown" or code.isupper():
+    if code in ("outcome_unknown", "data_loss") or code.isupper():
         return code.upper()
     return _ERROR_CODES.get(status, "INTERNAL_ERROR" if status >= 500 else "INVALID_REQUEST")
 

@@ -19,7 +19,7 @@ async def test_small_view_does_not_wait_for_large_ones() -> None:
     for path, count in (("large", 5_000), ("small", 1)):
         body = b",".join([EVENT] * count)
         await world.streams.submit(replace(create(path), content_type="application/json", body=body))
-    view, request = StateView(world.streams, world.app.budget, has_remote_shards=False), decode_read(b"", {})
+    view, request = StateView(world.streams, world.app.budget, has_remote_data=False), decode_read(b"", {})
     large = [asyncio.ensure_future(view.read("large", request)) for _ in range(2 * MAX_CONCURRENT_READS)]
     await asyncio.sleep(0)
     small = await view.read("small", request)
