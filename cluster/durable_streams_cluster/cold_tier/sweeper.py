@@ -6,6 +6,7 @@ the view is in which the sweep finds that.
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Generator
 from itertools import islice
 
@@ -74,8 +75,9 @@ class Sweeper:
 
     async def sweep(self) -> None:
         """Rewrite cut blocks and those of sparse and inherited objects, then retire and delete the garbage."""
-        started_wall_ms, was_inheriting = self._group.wall_ms(), self._view.bucket_state().inherited_objects > 0
-        newest = await self._uploader.add_heartbeat()
+        started_wall_ms = self._group.wall_ms()
+        newest = await self._uploader.add_heartbeat()  # This may claim a new prefix.
+        was_inheriting = self._view.bucket_state().inherited_objects > 0
         prefix, candidates = self._view.bucket_state().claim.prefix, []
         async for row in self._scan_rows(newest):
             if row.retired_ms is None:
@@ -100,7 +102,7 @@ class Sweeper:
         if purge <= state.rewritten_purge:
             return
         rewritten_rows = []
-        async for row in self._scan_rows(state.last_object + 1):
+        async for row in self._scan_rows():  # A sweep can move a cut block to an object that is added meanwhile.
             live = await self._pacer.run(self._find_live_extents(row))
             if keys := await self._rewrite([extent for extent in live if extent.is_cut]):
                 rewritten_rows.append((row, keys))
@@ -111,7 +113,7 @@ class Sweeper:
                 return  # An upload has failed. The next round tries again.
         await self._group.propose(FinishSweep(purge=purge))
 
-    async def _scan_rows(self, before: int) -> AsyncIterator[ObjectRow]:
+    async def _scan_rows(self, before: float = math.inf) -> AsyncIterator[ObjectRow]:
         """Yield the rows whose numbers are below ``before``. No iterator of the store stays open meanwhile."""
         number = 0
         while rows := [row for row in islice(self._view.object_rows(number), _SLICE_ITEMS) if row.number < before]:
@@ -148,7 +150,7 @@ class Sweeper:
         await self._group.read_barrier()  # Every listed object of this cluster now has a row.
         now_ms, garbage, forgotten = self._group.cluster_time_ms(), [], []
         forget_delay_ms = max(MIN_FORGET_DELAY_MS, FORGET_DELAY_FACTOR * self._deletion_delay_ms)
-        async for row in self._scan_rows(self._view.bucket_state().last_object + 1):
+        async for row in self._scan_rows():
             age_ms = now_ms - row.retired_ms if row.retired_ms is not None else -1
             if row.path in unknown and age_ms >= self._deletion_delay_ms:
                 garbage.append(row.path)

@@ -146,11 +146,12 @@ def _offload(view: StreamView, state: BucketState, extent: ColdExtent) -> list[W
         return []
     writes: list[Write]
     if extent.start < meta.cold_upto:
-        # The block is a copy. It takes over only the bytes that have not been deleted since it was built.
+        # The block is a copy. It takes over only the bytes that have not been deleted since it was built. It never
+        # replaces a narrower block, because a purge may have rewritten that block to erase the other bytes.
         writes = [
             PutExtent(replace(extent, start=old.start, end=old.end))
             for old in find_extents(view, extent.block)
-            if extent.start <= old.start and old.end <= extent.end
+            if old.block.start <= extent.start <= old.start and old.end <= extent.end <= old.block.end
         ]
     elif extent.start == offload_start(meta) and extent.end <= _stored_upto(meta, extent.start):
         meta = replace(meta, cold_upto=extent.end, packed=tuple(part for part in meta.packed if part.upto > extent.end))

@@ -1,6 +1,7 @@
 """The rewriting of blocks, and the deletion of garbage."""
 
 import asyncio
+from functools import partial
 from random import Random
 
 import pytest
@@ -123,6 +124,58 @@ async def test_trim_during_rewrite_stays_in_effect() -> None:
     await node.tier.sweeper.finish_purge()
     assert [(extent.block.start, extent.start) for extent in node.extents("chat")] == [(600, 1_200)]
     assert node.state.rewritten_purge == 1
+
+
+async def start_with_sparse_object() -> tuple[ColdNode, list[Offset]]:
+    """Return a node whose next sweep copies the only block of "chat", and the offsets of that stream."""
+    node = await start_cold_node()
+    await node.write("first")
+    await node.offload()
+    await node.write("deleted", 10, partial(Random(1).randbytes, 600))
+    offsets = await node.write("chat")
+    await node.offload()
+    await node.streams.submit(Delete("deleted"))
+    return node, offsets
+
+
+async def test_slow_sweep_does_not_restore_purged_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, offsets = await start_with_sparse_object()
+    get = node.bucket.get
+
+    async def purge_and_get(path: str, start: int, end: int) -> bytes:
+        monkeypatch.setattr(node.bucket, "get", get)
+        await trim(node, "chat", offsets[1])
+        await node.group.propose(Purge(1))
+        await node.tier.sweeper.finish_purge()
+        return await get(path, start, end)
+
+    monkeypatch.setattr(node.bucket, "get", purge_and_get)
+    await node.sweep()
+    assert node.state.rewritten_purge == 1
+    assert decryptable_bytes(node, "chat") == 8 * BODY
+
+
+async def test_purge_finds_cut_block_that_a_sweep_moves_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, offsets = await start_with_sparse_object()
+    flush, get = node.tier.uploader.flush, node.bucket.get
+
+    async def flush_and_get(path: str, start: int, end: int) -> bytes:
+        monkeypatch.setattr(node.bucket, "get", get)
+        await flush()
+        return await get(path, start, end)
+
+    async def purge_before_flush() -> None:
+        monkeypatch.setattr(node.tier.uploader, "flush", flush)
+        await node.streams.submit(Trim("first", None, len(BODY), node.meta("first").generation))
+        await trim(node, "chat", offsets[1])
+        await node.group.propose(Purge(1))
+        monkeypatch.setattr(node.bucket, "get", flush_and_get)
+        await node.tier.sweeper.finish_purge()
+
+    monkeypatch.setattr(node.tier.uploader, "flush", purge_before_flush)
+    await node.sweep()
+    assert node.state.rewritten_purge == 1
+    assert decryptable_bytes(node, "chat") == 8 * BODY
 
 
 async def test_keeps_object_whose_blocks_could_not_be_moved() -> None:
