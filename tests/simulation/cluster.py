@@ -10,6 +10,7 @@ from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import FEATURE_LEVEL, Remove, Role
 from durable_streams_cluster.raft.quorum import is_majority
 from tests.simulation.churn import request_conf_change
+from tests.simulation.cold_tier.observer import ColdObserver
 from tests.simulation.faults import FaultInjector
 from tests.simulation.node import NEXT_LEVEL, Node, NodeProcess
 from tests.simulation.observer import Observer
@@ -37,6 +38,8 @@ class Cluster:
         world.clusters.append(self)
         self.observer = Observer()
         self.observer.coverage = self.coverage
+        self.cold_observer: ColdObserver | None = None
+        """Set by the world if it has a bucket."""
         self.all_nodes: list[Node] = []
         self.nodes: list[Node] = []
         """The nodes that have not been retired."""

@@ -17,6 +17,8 @@ from tests.simulation.world import World
 
 PORT_OFFSET = 1000
 RUN_S = 2.0
+BUCKET_RUN_S = 8.0
+"""Long enough for a copy to elect a leader, and to retire and delete objects."""
 
 
 class CopiedCluster(Cluster):
@@ -55,6 +57,9 @@ def copy_nodes(original: World, nodes: Collection[Node], random: Random) -> Worl
         for node in cluster.nodes:
             node.initial = {peer.name: peer.address for peer in cluster.nodes}
     world.heal_network()
+    if original.object_store is not None:
+        world.attach_bucket(original.object_store, is_copy=True)
+        world.pack_after_s = original.pack_after_s
     configured, find_listener = {node.address for node in world.nodes}, world.network.find_listener
 
     def check_and_find(address: Address, source: NodeId) -> SimTransport | None:
@@ -91,5 +96,5 @@ async def run_random_copy(original: World) -> None:
         for cluster in original.clusters
         for node in random.sample(cluster.nodes, random.randint(1, len(cluster.nodes)))
     ]
-    await run_copy(copy_nodes(original, nodes, random))
+    await run_copy(copy_nodes(original, nodes, random), RUN_S if original.object_store is None else BUCKET_RUN_S)
     original.coverage["data directories copied"] += 1

@@ -44,6 +44,7 @@ class SimKv(MemoryKv):
         super().write(batch)
         disk.batches.append(batch)
         disk.unflushed_bytes += batch.size
+        disk.on_written(self, batch)
 
     def sync(self) -> int:
         raise AssertionError("fsync must go through SimDisk")
@@ -94,6 +95,8 @@ class NodeDisk:
     def __init__(self, random: Random, on_write: WriteObserver) -> None:
         self.random = random
         self.on_write = on_write
+        self.on_written: Callable[[SimKv, WriteBatch], None] = lambda kv, batch: None
+        """Called after a write, whereas ``on_write`` is called before it."""
         self.batches: list[WriteBatch] = []
         """All written batches, in order. The first ``durable`` of them survive a power loss."""
         self.durable = 0

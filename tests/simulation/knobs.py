@@ -3,6 +3,7 @@
 from random import Random
 from typing import Any
 
+from durable_streams_cluster.cold_tier import sweeper, tier, uploader
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.features.state import compactor as state_compactor
 from durable_streams_cluster.features.subscriptions import compactor, leases
@@ -10,7 +11,7 @@ from durable_streams_cluster.features.subscriptions import model as subscription
 from durable_streams_cluster.features.yjs import merge_worker
 from durable_streams_cluster.raft import progress
 from durable_streams_cluster.replica import conf_change, feature_level, forwarding, log_compaction, proposer, snapshots
-from durable_streams_cluster.service import backup_holds, pins, prefix_rewriter
+from durable_streams_cluster.service import backup_holds, cold_reader, pins, prefix_rewriter
 from durable_streams_cluster.streams import blocks, packing
 from durable_streams_cluster.streams import compaction as stream_compaction
 from durable_streams_cluster.transport import codec
@@ -59,7 +60,16 @@ PACKING_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (blocks, "MAX_BLOCK_APPENDS", (4, 16, 4_096)),
 )
 """The same for the seeds that pack."""
+BUCKET_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
+    (tier, "MAX_OBJECT_BYTES", (1_000, 5_000, 1 << 20)),
+    (uploader, "MAX_RETRY_DELAY_S", (1, 8)),
+    (sweeper, "MIN_FORGET_DELAY_MS", (0,)),
+    (cold_reader, "MAX_GAP_BYTES", (0, 1 << 18)),
+    (cold_reader, "MAX_WINDOW_BYTES", (2_000, 1 << 22)),
+)
+"""The same for the seeds that have a bucket."""
 FIRST_PACKING_SEED = 40
+FIRST_BUCKET_SEED = 100
 
 
 def is_packing_seed(seed: int) -> bool:
@@ -69,6 +79,12 @@ def is_packing_seed(seed: int) -> bool:
     """
     number = seed % 1_000_000
     return number >= FIRST_PACKING_SEED and number % 3 != 2
+
+
+def is_bucket_seed(seed: int) -> bool:
+    """Return whether a seed has a bucket, as half of the packing seeds do, except for the first ones."""
+    number = seed % 1_000_000
+    return number >= FIRST_BUCKET_SEED and number % 3 == 1
 
 
 def randomize_knobs(random: Random) -> None:

@@ -1,18 +1,19 @@
 """A simulated node: its disk, its clocks, and the successive processes that run production code on them."""
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from unittest.mock import AsyncMock
 
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
-from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.errors import DataLoss, Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.write_once import WriteOnce
@@ -45,12 +46,14 @@ from durable_streams_cluster.server.sharding import Peering
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
+from durable_streams_cluster.streams.objects import ColdExtent
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.transport.rpc_codec import MembershipRequest
 from durable_streams_proto.v1.peer_pb2 import MemberChangeResponse, NodeStatusResponse
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.simulation.access import AuthorizedStreams
+from tests.simulation.cold_tier.bucket import SimBucket
 from tests.simulation.disk import NodeDisk, SimDisk
 from tests.simulation.knobs import POLICIES, YJS_COMPACTION_BYTES
 from tests.simulation.loop import context_of
@@ -88,6 +91,18 @@ T = TypeVar("T")
 
 class BrokenConnection(Exception):
     """The node died or timed out before it responded."""
+
+
+class _ForbiddenBlocks(OrderedDict[bytes, bytes]):
+    """The cache of downloaded blocks during a step of the replica, which must not depend on it."""
+
+    def get(self, *_: object) -> NoReturn:
+        raise AssertionError("a command has read the cache of downloaded blocks")
+
+    __getitem__ = __contains__ = get
+
+
+_FORBIDDEN_BLOCKS = _ForbiddenBlocks()
 
 
 class SimClock:
@@ -191,6 +206,7 @@ class NodeProcess:
                 rng=Random(node.random.getrandbits(62)),
                 create_replica=self._create_replica,
                 create_disk=SimDisk,  # type: ignore[arg-type]
+                open_bucket=self._open_bucket,
                 features=[self._simulate(feature) for feature in FEATURES],
             ),
             authenticator=self._build_authenticator(),
@@ -217,9 +233,9 @@ class NodeProcess:
     # --------------------------------------------------------------------------------------------------- environment
 
     def _build_config(self) -> Config:
-        node = self.node
+        node, store = self.node, self.node.world.object_store
         return replace(
-            CONFIG,
+            CONFIG if store is None else replace(CONFIG, bucket="s3://simulated", erase_within_s=store.erase_within_s),
             node=node.name,
             pack_after_s=node.world.pack_after_s,
             initial_cluster=tuple(Member(name, parse_address(address)) for name, address in node.initial.items()),
@@ -269,6 +285,14 @@ class NodeProcess:
         identity = replace(identity, max_feature_level=node.level)
         self.replica = Replica(identity, kv, now, random=node.election_jitter, config=node.world.settings)
         return self.replica
+
+    def _open_bucket(self, _url: str, _metrics: Metrics) -> SimBucket:
+        store, observer = self.node.world.object_store, self.node.cluster.cold_observer
+        assert store is not None
+        assert observer is not None
+        self.node.disk.on_written = observer.on_written
+        self._bucket = SimBucket(store, self, observer)
+        return self._bucket
 
     def _create_frontend(self, app: HttpApp) -> SimFrontend:
         on_start = partial(setattr, self, "is_serving", True)
@@ -367,12 +391,29 @@ class NodeProcess:
             self._idle_ms, self.replica.idle_ms = self.replica.idle_ms, self._verified_idle_ms  # type: ignore[method-assign]
         sessions = self.replica._applier.sessions
         self._is_new, sessions.is_new = sessions.is_new, self._observed_is_new  # type: ignore[method-assign]
+        if (store := self.node.world.object_store) is not None:
+            cold = self.streams.cold
+            cold._max_bytes = store.cache_bytes
+            self._report_lost, cold.report_lost = cold.report_lost, self._observed_report_lost  # type: ignore[method-assign]
+
+    def _observed_report_lost(self, extent: ColdExtent) -> DataLoss:
+        """Treat a lost block as a violation, unless the bucket has returned damaged content of its object."""
+        row = self.driver.group.view.object_row(extent.object_number)
+        self.node.world.coverage["block reported as lost"] += 1
+        if row is None or row.path not in self._bucket.damaged_paths:
+            self.node.world.violations.append(f"{self.node.name} reported a lost block in the object {row}")
+        return self._report_lost(extent)
 
     def _observed_step(self, now: Now, **arguments: Any) -> Effects:
         interval, (previous_interval, count) = int(self.node.world.loop.now_s * 10), self._step_count
         self._step_count = (interval, count + 1 if interval == previous_interval else 1)
         assert self._step_count[1] < BUSY_LOOP_STEPS, f"busy loop: {BUSY_LOOP_STEPS} steps in 100 ms"
-        effects = self._step(now, **arguments)
+        view = self.driver.group.view
+        cold_blocks, view.cold_blocks = view.cold_blocks, _FORBIDDEN_BLOCKS
+        try:
+            effects = self._step(now, **arguments)
+        finally:
+            view.cold_blocks = cold_blocks
         if effects.events:
             self.node.cluster.observer.on_events(self, effects.events)
         self.node.cluster.observer.on_send(self.node, effects.outbox)
@@ -400,6 +441,8 @@ class NodeProcess:
 
     def _report_task_error(self, name: str, error: BaseException, **fields: object) -> None:
         """Treat an unexpected error in a background task as a violation, although a real node would continue."""
+        if isinstance(error, DataLoss):
+            return  # ``_observed_report_lost`` has checked it.
         Supervisor.report(self.driver.supervisor, name, error, **fields)
         if self.metrics.background_task_errors.get((name, "failed")):
             self.node.world.violations.append(f"task {name} failed on {self.node.name}: {error!r}")

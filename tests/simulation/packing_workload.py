@@ -6,6 +6,7 @@ packer: it builds a ``Pack`` from any replica, changes the stream, and only then
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,7 +18,17 @@ from durable_streams_cluster.service.scan import run_slices
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams import outcomes, packing
-from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, Pack, Producer, Trim, WriteCommand
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Command,
+    Create,
+    Delete,
+    Fork,
+    Pack,
+    Producer,
+    Trim,
+    WriteCommand,
+)
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import Offset
 from tests.simulation.clients import PLAIN_PATHS, TEXT, BrokenConnection, Client
@@ -60,15 +71,15 @@ class PackingWorkload(Client):
         if not streams:
             streams.append(await self._create(self._new_path()))
         stream = self.random.choice(streams)
-        pack = await self._build_pack(stream.path)
+        commands = await self._build_commands(stream.path)
         action = self.random.choice(("append", "append", "trim", "trim", "fork", "delete"))
-        if pack is not None and self.random.random() < 0.5:
-            # Without a wait, the command can be applied in the same batch as the action.
-            proposing, pack = asyncio.ensure_future(self._propose(pack)), None
+        if commands and self.random.random() < 0.5:
+            # Without a wait, a command can be applied in the same batch as the action.
+            proposing, commands = asyncio.ensure_future(self._propose(stream.path, *commands)), ()
         else:
             proposing = None
         meta = self._find_meta(stream.path)
-        is_packed = meta is not None and bool(meta.packed)
+        is_packed = meta is not None and bool(meta.packed or meta.cold_upto)
         if action == "append" or len(stream.appends) < 2:
             await self._append(stream)
         elif action == "trim":
@@ -84,8 +95,7 @@ class PackingWorkload(Client):
             if stream.is_path_reusable:
                 streams.append(await self._create(stream.path))
                 self.world.coverage["packed stream recreated"] += is_packed
-        if pack is not None:
-            await self._propose(pack)
+        await self._propose(stream.path, *commands)
         if proposing is not None:
             await proposing
         for other in streams:
@@ -139,20 +149,29 @@ class PackingWorkload(Client):
         with contextlib.suppress(*_NO_RESPONSE):
             return process and await self.send_once(lambda _: call(process.driver.group), process)
 
-    async def _build_pack(self, path: str) -> Pack | None:
+    async def _build_commands(self, path: str) -> Sequence[Command]:
+        """Return the commands that race with the next change of a stream."""
+
         async def build(group: Any) -> Pack | None:
             if (stream := group.view.find_live(path)) is None:
                 return None
             self._packed_refs[stream[0]] = path
             return await run_slices(packing.build_pack(group.view, *stream, 1 << 62, min_bytes=1), lambda: True)
 
-        return await self._call_shard(path, build)
+        pack = await self._call_shard(path, build)
+        return () if pack is None else (pack,)
 
-    async def _propose(self, pack: Pack) -> None:
-        if pack.block and self.random.random() < 0.1:  # The leader's memory is faulty.
-            damaged = replace(pack, block=pack.block[:-1] + bytes([pack.block[-1] ^ 1]))
-            pack = self.random.choice((damaged, replace(pack, end=pack.end - 1)))
-        await self._call_shard(pack.path, lambda group: group.propose(pack))
+    async def _propose(self, path: str, *commands: Command) -> None:
+        """Propose commands one after another to the shard of ``path``."""
+        for command in map(self._maybe_damage, commands):
+            await self._call_shard(path, lambda group, command=command: group.propose(command))
+
+    def _maybe_damage(self, command: Command) -> Command:
+        """Sometimes damage a ``Pack``, as the faulty memory of a leader would."""
+        if not (isinstance(command, Pack) and command.block and self.random.random() < 0.1):
+            return command
+        damaged = replace(command, block=command.block[:-1] + bytes([command.block[-1] ^ 1]))
+        return self.random.choice((damaged, replace(command, end=command.end - 1)))
 
     def _find_meta(self, path: str) -> StreamMeta | None:
         leader = self.world.cluster_of(path).leader

@@ -25,6 +25,8 @@ COLLECT_EVERY = 8
 _PACKING_COVERAGE = (
     "packed by the leader",
     *(f"packed stream {event}" for event in ("trimmed", "forked", "deleted", "recreated")),
+    *("offloaded by the leader", "stalled upload", "cut blocks purged", "object deleted", "bucket emptied"),
+    *("bucket outage", "bucket request failed", "bucket request timed out", "late upload", "corrupt download"),
 )
 REQUIRED_COVERAGE = (
     *_PACKING_COVERAGE,
@@ -86,6 +88,8 @@ def run(seed: int, *, traces: bool = False) -> Result:
             loop.run_until_complete(world.run())
             if seed % COPY_EVERY == 0 and not world.violations:
                 loop.run_until_complete(run_random_copy(world))
+            if world.cold_workload is not None and not world.violations:
+                loop.run_until_complete(world.cold_workload.delete_all())
         except AssertionError as error:
             world.violations.append(f"{type(error).__name__}: {error}")
         world.violations += [f"{type(error).__name__}: {error}" for error in loop.failures]

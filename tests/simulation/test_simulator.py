@@ -23,9 +23,9 @@ from tests.support.kv import has_key
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [11, FIRST_SHARDED_SEED + 1])
+@pytest.mark.parametrize("number", [11, 121, FIRST_SHARDED_SEED + 1])
 def test_seed_is_deterministic_across_processes(number: int) -> None:
-    """The run must not depend on the iteration order of sets."""
+    """The run must not depend on the iteration order of sets. Seed 121 has a bucket."""
     outputs = [
         subprocess.run(
             [sys.executable, "-m", "tests.simulation", "--seed", str(number)],

@@ -23,9 +23,20 @@ from tests.simulation.clients import (
     PipeliningClient,
 )
 from tests.simulation.cluster import MEMBERSHIP_TIMEOUT_S, Cluster
+from tests.simulation.cold_tier.bucket import SimObjectStore
+from tests.simulation.cold_tier.observer import ColdObserver
+from tests.simulation.cold_tier.workload import ColdWorkload
 from tests.simulation.election_faults import FAULTS
 from tests.simulation.faults import FaultInjector
-from tests.simulation.knobs import KNOBS, PACKING_KNOBS, SHARDING_KNOBS, is_packing_seed, randomize_knobs
+from tests.simulation.knobs import (
+    BUCKET_KNOBS,
+    KNOBS,
+    PACKING_KNOBS,
+    SHARDING_KNOBS,
+    is_bucket_seed,
+    is_packing_seed,
+    randomize_knobs,
+)
 from tests.simulation.lease_workload import LeaseWorkload
 from tests.simulation.live_readers import LiveReader
 from tests.simulation.loop import VirtualLoop, context_of
@@ -99,15 +110,29 @@ class World:
         self.forks: list[str] = []
         self.fork_offsets: dict[str, list[str]] = {}
         self.pack_after_s: float | None = None
+        self.object_store: SimObjectStore | None = None
+        self.cold_workload: ColdWorkload | None = None
 
     def configure_packing(self) -> None:
-        """Enable the packer and add its workload, if this seed packs."""
+        """Enable the packer or the cold tier, and add its workload, if this seed packs."""
         if is_packing_seed(self.seed):
             random = Random(f"packing {self.seed}")
             self.pack_after_s = random.choice((0.001, 0.2, 1.0))
             for module, name, values in PACKING_KNOBS:
                 setattr(module, name, random.choice(values))
-            self.clients.append(PackingWorkload(self, 700, random))
+            if is_bucket_seed(self.seed):
+                for module, name, values in BUCKET_KNOBS:
+                    setattr(module, name, random.choice(values))
+                store = SimObjectStore(self, Random(f"bucket {self.seed}"))
+                self.attach_bucket(store, is_copy=False)
+                self.cold_workload = ColdWorkload(self, 700, random, store)
+            self.clients.append(self.cold_workload or PackingWorkload(self, 700, random))
+
+    def attach_bucket(self, store: SimObjectStore, *, is_copy: bool) -> None:
+        """Give all groups a bucket. Call this before their nodes start."""
+        self.object_store = store
+        for cluster in self.clusters:
+            cluster.cold_observer = ColdObserver(store, is_copy=is_copy)
 
     # --------------------------------------------------------------------------------------------------------- events
 
@@ -155,6 +180,8 @@ class World:
         await self._prepare_faults()
         injectors = [cluster.faults for cluster in self.clusters]
         running += [asyncio.ensure_future(faults.run()) for faults in injectors]
+        if self.object_store is not None:
+            running.append(asyncio.ensure_future(self.object_store.inject_faults()))
         await self.wait_until(
             lambda: self.fault_count >= MIN_FAULTS and not any(faults.in_election_fault for faults in injectors),
             self.min_fault_phase_s,
@@ -295,7 +322,8 @@ class World:
 @contextlib.contextmanager
 def simulated_environment() -> Iterator[VirtualLoop]:
     """Yield a virtual-time loop, and restore all knobs afterwards."""
-    saved = [(module, name, getattr(module, name)) for module, name, _ in (*KNOBS, *SHARDING_KNOBS, *PACKING_KNOBS)]
+    knobs = (*KNOBS, *SHARDING_KNOBS, *PACKING_KNOBS, *BUCKET_KNOBS)
+    saved = [(module, name, getattr(module, name)) for module, name, _ in knobs]
     loop = VirtualLoop()
     try:
         yield loop

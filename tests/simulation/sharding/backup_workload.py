@@ -13,10 +13,11 @@ from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.streams.outcomes import Appended
 from tests.simulation.clients import PLAIN_PATHS, Client
 from tests.simulation.node import NodeProcess
+from tests.simulation.shard_state import ShardState
 from tests.simulation.sharding.backups import BackupOperations, Checkpoint, restore
 from tests.simulation.sharding.deployment import Deployment
 from tests.simulation.sharding.fork_workload import CLEANUP_TIMEOUT_S, Ledger
-from tests.simulation.sharding.pins import ShardState, check_pins, wait_for_cleanup
+from tests.simulation.sharding.pins import check_pins, wait_for_cleanup
 from tests.simulation.subscription_workload import JSON, PULL_SUBSCRIPTION, SubscriptionWorkload
 from tests.support.history.content import describe
 from tests.support.history.records import Op, offset

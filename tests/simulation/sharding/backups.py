@@ -101,6 +101,8 @@ def restore(world: Deployment, checkpoints: Sequence[Checkpoint], random: Random
     """Start a new deployment with one node per checkpoint, on its own network. It reports violations to ``world``."""
     restored = Deployment(world.seed, world.loop, random, [1] * len(checkpoints))
     restored.violations, restored.trace = world.violations, world.trace
+    if world.object_store is not None:
+        restored.attach_bucket(world.object_store.copy_uploads(), is_copy=True)
     floor = max(StreamReader(checkpoint.kv).group_state().generation_floor for checkpoint in checkpoints)
     restore_point = RestorePoint("backup", floor)
     for node, checkpoint in zip(restored.nodes, checkpoints, strict=True):

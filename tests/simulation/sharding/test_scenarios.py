@@ -18,9 +18,10 @@ from durable_streams_cluster.streams.commands import Create, Delete, Fork
 from durable_streams_cluster.streams.outcomes import Created, ForkSourceMissing, NotFound, SoftDeleted
 from tests.simulation.clients import TEXT, Client
 from tests.simulation.node import Node, NodeProcess
+from tests.simulation.shard_state import ShardState
 from tests.simulation.sharding.backups import BackupOperations, Checkpoint, recover, restore
 from tests.simulation.sharding.deployment import Deployment
-from tests.simulation.sharding.pins import ShardState, check_pins, newest_states, wait_for_cleanup
+from tests.simulation.sharding.pins import check_pins, newest_states, wait_for_cleanup
 from tests.simulation.world import simulated_environment
 
 DATA = b"inherited\n"
