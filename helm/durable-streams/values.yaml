@@ -48,7 +48,7 @@ serviceAccount:
   create: true
   # -- ServiceAccount name. Defaults to the release's full name, or to `default` if `create` is false.
   name: ""
-  # -- ServiceAccount annotations.
+  # -- ServiceAccount annotations, such as `eks.amazonaws.com/role-arn` for workload identity.
   annotations: {}
 
 # -- Number of shards (docs/operations/sharding.md). Each is a StatefulSet of `nodes.replicas` pods. Cannot be changed
@@ -133,6 +133,19 @@ nodes:
     # -- Service annotations.
     annotations: {}
 
+bucket:
+  # -- Bucket for old data, as `s3://BUCKET/PREFIX` (docs/operations/bucket.md). Empty keeps all data on the volumes.
+  url: ""
+  # -- URL of an S3-compatible store. Empty selects Amazon S3.
+  endpoint: ""
+  # -- Region of the bucket.
+  region: ""
+  # -- Name of a Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Leave it empty to use workload
+  # identity.
+  existingSecret: ""
+  # -- Additional labels for all pods that access the bucket, if your workload identity selects pods by label.
+  podLabels: {}
+
 backup:
   # -- Create a CronJob that takes scheduled backups.
   enabled: false
@@ -151,7 +164,7 @@ backup:
   # `helm template`; see docs/operations/kubernetes.md.
   restore: ""
   # -- Additional environment variables, such as AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and
-  # AWS_SECRET_ACCESS_KEY.
+  # AWS_SECRET_ACCESS_KEY. They take precedence over the variables from `bucket`.
   extraEnv: []
   # -- Resources of the backup container.
   resources:

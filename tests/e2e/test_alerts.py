@@ -57,6 +57,13 @@ def healthy_series() -> list[dict[str, str]]:
             series("raft_has_leader", constant(1), pod=pod),
             series("erasure_age_seconds", constant(310_000), pod=pod),
             series("erasure_deadline_seconds", constant(604_800), pod=pod),
+            series("bucket_lost_blocks_total", constant(0), pod=pod),
+            series("bucket_upload_age_seconds", constant(2), pod=pod),
+            series("bucket_requests_total", counter(100), pod=pod, operation="get", result="ok"),
+            series("bucket_requests_total", counter(1), pod=pod, operation="get", result="error"),
+            series("bucket_sweep_age_seconds", f"1.8e9+0x8 50000+0x{SAMPLES_PER_HOUR - 9}", pod=pod),
+            series("bucket_sweep_interval_seconds", constant(43_200), pod=pod),
+            series("bucket_inherited_objects", constant(0), pod=pod),
             series("raft_is_voter", constant(1), pod=pod),
             series("raft_is_leader", constant(int(pod == "s-0")), pod=pod),
             series("raft_voters", constant(3), pod=pod),
@@ -137,6 +144,19 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     ),
     "DurableStreamsBackupMissing": faulty_series(last_backup_series(-3 * 86400)),
     "DurableStreamsErasureOverdue": faulty_series(series("erasure_age_seconds", constant(550_000), pod="s-1")),
+    "DurableStreamsBucketBlocksLost": faulty_series(
+        series("bucket_lost_blocks_total", f"0+0x60 1+0x{SAMPLES_PER_HOUR - 61}", pod="s-1")
+    ),
+    "DurableStreamsBucketUploadsStalled": faulty_series(series("bucket_upload_age_seconds", counter(15), pod="s-0")),
+    "DurableStreamsBucketRequestsFailing": faulty_series(
+        series("bucket_requests_total", counter(20), pod="s-1", operation="get", result="error")
+    ),
+    "DurableStreamsBucketSweepOverdue": faulty_series(series("bucket_sweep_age_seconds", constant(140_000), pod="s-0")),
+    # A new prefix resets the time of the last sweep, which must not fire the previous alert.
+    "DurableStreamsBucketPrefixInherited": faulty_series(
+        series("bucket_inherited_objects", constant(40), pod="s-0"),
+        series("bucket_sweep_age_seconds", constant(1.8e9), pod="s-0"),
+    ),
     "DurableStreamsInMemoryMode": faulty_series(series("storage_durable", constant(0), pod="s-1")),
     "DurableStreamsSubscriptionFailing": faulty_series(
         series("subscriptions", constant(1), pod="s-1", state="failing")

@@ -143,7 +143,9 @@ def _exists(url: str) -> bool:
 def test_all_panels_have_data_and_no_alert_fires(tmp_path: Path, shards: int) -> None:
     missing = POSTGRES_METRICS | (ROUTING_METRICS if shards == 1 else set())
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes", shards=shards, **PROXY_SETTINGS))
+        (bucket := tmp_path / "bucket").mkdir()
+        settings = {**PROXY_SETTINGS, "bucket": str(bucket)}
+        cluster = stack.enter_context(running_cluster(folder=tmp_path / "nodes", shards=shards, **settings))
         gateway = GatewayServer(tmp_path / "gateway", cluster.targets)
         stack.enter_context(running(gateway))
         nodes = [cluster.address(name, "ops", shard) for name in cluster.names for shard in range(shards)]

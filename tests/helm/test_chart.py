@@ -273,6 +273,8 @@ def load_node_config(objects: list[Object], stateful_set: Object) -> Config:
                 value = fields[path]
             case {"configMapKeyRef": reference}:
                 value = find_one(objects, "ConfigMap", reference["name"])["data"][reference["key"]]
+            case {"secretKeyRef": reference}:
+                value = reference["key"]
             case _:
                 value = variable["value"].replace("$(DURABLE_STREAMS_NODE)", name)
         environment[variable["name"]] = value
@@ -305,7 +307,7 @@ def test_schema_exposes_all_settings_except_chart_managed_ones() -> None:
         "node",
     }
     chart_managed |= {"initial-cluster", "join", "drain-timeout", "auth-file", "tls", "shards", "shard", "directory"}
-    chart_managed |= {"machine"}
+    chart_managed |= {"machine", "bucket"}
     settings = {key.partition(".")[0] for key in Config.settings()}
     assert set(schema["nodes"]["properties"]["config"]["properties"]) == settings - chart_managed
     gateway_settings = {key.partition(".")[0] for key in GatewayConfig.settings()}
@@ -530,6 +532,32 @@ def test_debug_pod_mounts_each_volume() -> None:
         (data,) = (volume for volume in pod["spec"]["volumes"] if volume["name"] == "data")
         assert data["persistentVolumeClaim"]["claimName"] == f"data-rel-durable-streams-{ordinal}"
     assert len(pods) == 3
+
+
+def test_bucket_reaches_only_nodes_and_maintenance_pods() -> None:
+    settings = {
+        "bucket.url": "s3://history/streams",
+        "bucket.region": "eu-central-1",
+        "bucket.existingSecret": "s3",
+        "bucket.podLabels.identity": "history",
+        "backup.repository": "s3://backups",
+        "backup.restore": "latest",
+        "backup.extraEnv[0].name": "AWS_REGION",
+        "backup.extraEnv[0].value": "us-east-1",
+    }
+    pods = {
+        each["kind"]: each["spec"]["template"]
+        for each in render(settings=settings)
+        if "template" in each.get("spec", {})
+    }
+    for kind, region in (("StatefulSet", "eu-central-1"), ("Job", "us-east-1")):
+        env = pods[kind]["spec"]["containers"][0]["env"]
+        assert {"name": "DURABLE_STREAMS_BUCKET", "value": "s3://history/streams"} in env
+        assert [variable["value"] for variable in env if variable["name"] == "AWS_REGION"] == [region]
+        for key in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+            assert {"name": key, "valueFrom": {"secretKeyRef": {"name": "s3", "key": key}}} in env
+        assert pods[kind]["metadata"]["labels"]["identity"] == "history"
+    assert not re.search("AWS_|history", json.dumps(pods["Deployment"]))
 
 
 def test_ingress_certificate_cannot_overwrite_node_secret() -> None:

@@ -198,6 +198,52 @@ groups:
           description: >-
             The node is about to miss the erase-within deadline, or has missed it. `durable-streams admin purge` shows
             the step at which its erasure cycle waits.
+      - alert: DurableStreamsBucketBlocksLost
+        expr: sum by (namespace, job, shard) (increase(durable_streams_bucket_lost_blocks_total[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Acknowledged data{{ with $labels.shard }} of shard {{ . }}{{ end }} is missing from the bucket or damaged."
+          description: >-
+            Reads of that data fail with data_loss. The log names the object. Stop whatever deletes objects, such as a
+            lifecycle rule, and put the object back.
+      - alert: DurableStreamsBucketUploadsStalled
+        expr: max by (namespace, job, shard) (durable_streams_bucket_upload_age_seconds) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An upload{{ with $labels.shard }} of shard {{ . }}{{ end }} has been failing for {{ $value | humanizeDuration }}."
+          description: Old data stays on the disks, which fill up. The leader's log has the bucket's response.
+      - alert: DurableStreamsBucketRequestsFailing
+        expr: >-
+          sum by (namespace, job, shard, pod, instance) (rate(durable_streams_bucket_requests_total{result="error"}[5m]))
+          / sum by (namespace, job, shard, pod, instance) (rate(durable_streams_bucket_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the bucket requests of {{ or $labels.pod $labels.instance }} are failing."
+          description: Reads of old data get 503. Check the node's log, its credentials and the object store.
+      - alert: DurableStreamsBucketSweepOverdue
+        # The age counts from 1970 until the first sweep under a prefix is complete. That sweep copies all inherited
+        # objects, which can take long and has its own alert.
+        expr: >-
+          max by (namespace, job, shard) (durable_streams_bucket_sweep_age_seconds
+          > 3 * durable_streams_bucket_sweep_interval_seconds and durable_streams_bucket_inherited_objects == 0)
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "The bucket sweep{{ with $labels.shard }} of shard {{ . }}{{ end }} is overdue."
+          description: >-
+            Deleted data stays in the bucket, and erasure may miss its deadline. The leader's log has the errors of the
+            task bucket-sweep.
+      - alert: DurableStreamsBucketPrefixInherited
+        expr: max by (namespace, job, shard) (durable_streams_bucket_inherited_objects) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ with $labels.shard }}Shard {{ . }}{{ else }}The cluster{{ end }} still needs {{ $value }} objects under an old bucket prefix."
+          description: >-
+            This is expected after an unsafe recovery or a move, until the sweep has copied them. Do not delete the old
+            prefix. Otherwise, look for a running copy of the cluster.
       - alert: DurableStreamsInMemoryMode
         expr: durable_streams_storage_durable == 0
         for: 1m

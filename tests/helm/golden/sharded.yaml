@@ -108,6 +108,22 @@ spec:
               value: /etc/durable-streams-tls/ca.crt
             - name: BACKUP_REPOSITORY
               value: s3://backups/streams
+            - name: AWS_ACCESS_KEY_ID
+              valueFrom:
+                secretKeyRef:
+                  key: AWS_ACCESS_KEY_ID
+                  name: s3
+            - name: AWS_ENDPOINT_URL
+              value: https://s3.example.com
+            - name: AWS_REGION
+              value: eu-central-1
+            - name: AWS_SECRET_ACCESS_KEY
+              valueFrom:
+                secretKeyRef:
+                  key: AWS_SECRET_ACCESS_KEY
+                  name: s3
+            - name: DURABLE_STREAMS_BUCKET
+              value: s3://history/streams
             image: registry.example.com/durable-streams:0.1.0
             imagePullPolicy: IfNotPresent
             name: backup
@@ -342,6 +358,22 @@ spec:
           value: /etc/durable-streams-tls/ca.crt
         - name: BACKUP_REPOSITORY
           value: s3://backups/streams
+        - name: AWS_ACCESS_KEY_ID
+          valueFrom:
+            secretKeyRef:
+              key: AWS_ACCESS_KEY_ID
+              name: s3
+        - name: AWS_ENDPOINT_URL
+          value: https://s3.example.com
+        - name: AWS_REGION
+          value: eu-central-1
+        - name: AWS_SECRET_ACCESS_KEY
+          valueFrom:
+            secretKeyRef:
+              key: AWS_SECRET_ACCESS_KEY
+              name: s3
+        - name: DURABLE_STREAMS_BUCKET
+          value: s3://history/streams
         image: registry.example.com/durable-streams:0.1.0
         imagePullPolicy: IfNotPresent
         name: backup
@@ -433,6 +465,22 @@ spec:
           value: /etc/durable-streams-tls/ca.crt
         - name: BACKUP_REPOSITORY
           value: s3://backups/streams
+        - name: AWS_ACCESS_KEY_ID
+          valueFrom:
+            secretKeyRef:
+              key: AWS_ACCESS_KEY_ID
+              name: s3
+        - name: AWS_ENDPOINT_URL
+          value: https://s3.example.com
+        - name: AWS_REGION
+          value: eu-central-1
+        - name: AWS_SECRET_ACCESS_KEY
+          valueFrom:
+            secretKeyRef:
+              key: AWS_SECRET_ACCESS_KEY
+              name: s3
+        - name: DURABLE_STREAMS_BUCKET
+          value: s3://history/streams
         image: registry.example.com/durable-streams:0.1.0
         imagePullPolicy: IfNotPresent
         name: backup
@@ -931,6 +979,22 @@ spec:
           value: /etc/durable-streams-auth/auth.toml
         - name: DURABLE_STREAMS_CA
           value: /etc/durable-streams-tls/ca.crt
+        - name: AWS_ACCESS_KEY_ID
+          valueFrom:
+            secretKeyRef:
+              key: AWS_ACCESS_KEY_ID
+              name: s3
+        - name: AWS_ENDPOINT_URL
+          value: https://s3.example.com
+        - name: AWS_REGION
+          value: eu-central-1
+        - name: AWS_SECRET_ACCESS_KEY
+          valueFrom:
+            secretKeyRef:
+              key: AWS_SECRET_ACCESS_KEY
+              name: s3
+        - name: DURABLE_STREAMS_BUCKET
+          value: s3://history/streams
         image: registry.example.com/durable-streams:0.1.0
         imagePullPolicy: IfNotPresent
         lifecycle:
@@ -1144,6 +1208,22 @@ spec:
           value: /etc/durable-streams-auth/auth.toml
         - name: DURABLE_STREAMS_CA
           value: /etc/durable-streams-tls/ca.crt
+        - name: AWS_ACCESS_KEY_ID
+          valueFrom:
+            secretKeyRef:
+              key: AWS_ACCESS_KEY_ID
+              name: s3
+        - name: AWS_ENDPOINT_URL
+          value: https://s3.example.com
+        - name: AWS_REGION
+          value: eu-central-1
+        - name: AWS_SECRET_ACCESS_KEY
+          valueFrom:
+            secretKeyRef:
+              key: AWS_SECRET_ACCESS_KEY
+              name: s3
+        - name: DURABLE_STREAMS_BUCKET
+          value: s3://history/streams
         image: registry.example.com/durable-streams:0.1.0
         imagePullPolicy: IfNotPresent
         lifecycle:

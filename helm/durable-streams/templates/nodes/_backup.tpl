@@ -17,6 +17,9 @@ containers:
       {{- include "ds.secretEnv" $ | nindent 6 }}
       - name: BACKUP_REPOSITORY
         value: {{ $backup.repository | quote }}
+      {{- with include "ds.bucketEnv" (dict "root" $ "overrides" $backup.extraEnv) }}
+      {{- trim . | nindent 6 }}
+      {{- end }}
       {{- with $backup.extraEnv }}
       {{- toYaml . | nindent 6 }}
       {{- end }}

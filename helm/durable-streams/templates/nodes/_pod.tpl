@@ -37,6 +37,9 @@ env:
         key: initial-cluster
   {{- include "ds.shardEnv" . | nindent 2 }}
   {{- include "ds.secretEnv" . | nindent 2 }}
+  {{- with include "ds.bucketEnv" (dict "root" . "overrides" .Values.nodes.extraEnv) }}
+  {{- trim . | nindent 2 }}
+  {{- end }}
   {{- with .Values.nodes.extraEnv }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

@@ -20,6 +20,9 @@ spec:
       template:
         metadata:
           labels:
+            {{- with $.Values.bucket.podLabels }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
             {{- include "ds.jobLabels" . | nindent 12 }}
         spec:
           {{- include "ds.maintenancePod" (dict "root" . "resources" .Values.backup.resources "run" (include "ds.backupCommand" . | trim)) | nindent 10 }}

@@ -11,6 +11,9 @@ metadata:
   name: "{{ include "ds.shardName" $context }}-debug-{{ $ordinal }}"
   namespace: {{ $.Release.Namespace | quote }}
   labels:
+    {{- with $.Values.bucket.podLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
     {{- include "ds.jobLabels" $ | nindent 4 }}
     app.kubernetes.io/component: debug
     {{- include "ds.shardLabels" $context | nindent 4 }}

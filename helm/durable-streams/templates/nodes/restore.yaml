@@ -37,6 +37,9 @@ spec:
   template:
     metadata:
       labels:
+        {{- with $.Values.bucket.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         {{- include "ds.jobLabels" $ | nindent 8 }}
     spec:
       {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" $run "claim" (printf "data-%s" $node)) | nindent 6 }}

@@ -25,7 +25,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- with .Values.nodes.podLabels }}
+        {{- with merge (dict) .Values.nodes.podLabels .Values.bucket.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
         {{- include "ds.shardSelectorLabels" . | nindent 8 }}
