@@ -108,6 +108,7 @@ nav:
       - operations/sharding.md
       - operations/monitoring.md
       - operations/postgres.md
+      - operations/bucket.md
       - operations/backup.md
       - operations/erasure.md
       - operations/upgrade.md
@@ -153,6 +154,7 @@ nav:
       - design/membership.md
       - design/sharding.md
       - design/storage.md
+      - design/cold-tier.md
       - design/failure-handling.md
       - design/postgres-sync.md
       - design/decisions.md

@@ -1,4 +1,4 @@
-"""What clients and operators see when the bucket is unavailable or has lost its objects."""
+"""The errors and the status of a node whose bucket is unavailable or has lost its objects."""
 
 import asyncio
 import json
@@ -122,7 +122,7 @@ async def test_live_readers_stop_retrying_after_data_loss(tmp_path: Path) -> Non
 
 
 @nightly
-async def test_multiplexed_read_continues_beside_lost_stream(tmp_path: Path) -> None:
+async def test_lost_stream_does_not_fail_multiplexed_read(tmp_path: Path) -> None:
     async with running_node(tmp_path) as node, node.client("http") as client:
         node.delete_objects()
         await client.stream(LIVE, content_type=JSON).append("still here", close=True)
