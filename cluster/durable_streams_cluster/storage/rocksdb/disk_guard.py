@@ -320,13 +320,15 @@ class DiskGuard:
         self._stable_checks = (
             self._stable_checks + 1 if free_bytes >= self._last_free_bytes - MIB and not is_out_of_inodes else 0
         )
-        shortfall = needed[ColumnFamily.DATA] - free_bytes
-        if (
-            shortfall > 0
-            and (has_deleted_data or blob_gc_bytes)
-            and memtable_bytes <= _OPEN_OVERHEAD_BYTES
-            and self._stable_checks >= _MIN_STABLE_CHECKS
-        ):
+        is_worth_compacting = {
+            ColumnFamily.DATA: has_deleted_data or blob_gc_bytes > 0,
+            # A backlog of the Raft log consists mostly of deleted entries, and it raises the reserve. A follower would
+            # then stay full forever, because it rejects the very entries that delete or offload its data.
+            ColumnFamily.LOG: needed[ColumnFamily.LOG] > plan.reserve,
+        }
+        shortfalls = [needed[family] - free_bytes for family, is_worth in is_worth_compacting.items() if is_worth]
+        shortfall = min((size for size in shortfalls if size > 0), default=0)
+        if shortfall and memtable_bytes <= _OPEN_OVERHEAD_BYTES and self._stable_checks >= _MIN_STABLE_CHECKS:
             if released := ballast.release(shortfall, keep_bytes=2 * _OPEN_OVERHEAD_BYTES, all_or_nothing=True):
                 _log.warning(
                     "shrank the ballast file to compact deleted data",

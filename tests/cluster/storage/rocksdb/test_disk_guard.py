@@ -265,6 +265,26 @@ def test_releases_ballast_to_compact_deleted_data(tmp_path: Path, monkeypatch: p
     kv.close()
 
 
+@pytest.mark.parametrize(("backlog_mib", "is_released"), [(4, False), (12, True)])
+def test_releases_ballast_to_compact_log_backlog_that_exceeds_the_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, backlog_mib: int, is_released: bool
+) -> None:
+    monkeypatch.setattr(disk_guard, "_OPEN_OVERHEAD_BYTES", MIB)
+    monkeypatch.setattr(disk_guard.DiskGuard, "_max_compaction_sizes", lambda *_: [backlog_mib * MIB, 0])
+    disk = FakeDisk(GIB)
+    kv = open_store(tmp_path, disk)
+    write_batch(kv, random_batch(b"grows the ballast", 10 * MIB))
+    kv.flush()
+    wait_for_flush(kv)
+    kv.check_health()
+    assert ballast_bytes(tmp_path) == 20 * MIB
+    disk.free_bytes = 3 * MIB
+    for _ in range(6):
+        kv.check_health()
+    assert ballast_bytes(tmp_path) == (9 if is_released else 20) * MIB
+    kv.close()
+
+
 def test_reserves_space_to_flush_memtables(tmp_path: Path) -> None:
     disk = FakeDisk(GIB)
     kv = open_store(tmp_path, disk)
