@@ -154,6 +154,9 @@ nightly-postgres: dev ## Postgres Sync against a real PostgreSQL: hard cases, an
 	@$(REQUIRE) $(POSTGRES)
 	$(NIGHTLY)
 
+nightly-bucket: node .cache/seaweedfs/.installed ## The cold tier against SeaweedFS: capacity, the official suite, faults and copies; needs micromamba
+	$(NIGHTLY)
+
 nightly-docs: node $(VENV)/.nightly ## Commands in README.md and docs/, example programs, shell completion
 	@$(REQUIRE) curl=curl jq=jq ip=iproute2 zsh=zsh fish=fish
 	$(NIGHTLY) -n 2
@@ -336,6 +339,10 @@ helm-binaries: dev
 
 .cache/model/.installed: tests/e2e/model/install.sh tests/e2e/model/convert.py | $(VENV)/.model
 	@sh $< $(@D) $(BIN)/python
+	@touch $@
+
+.cache/seaweedfs/.installed: tests/e2e/bucket/install.sh
+	@sh $< $(@D)
 	@touch $@
 
 recreate-venv:
