@@ -482,7 +482,8 @@ class Admin:
             raise OSError(f"no connection within {CONNECT_TIMEOUT_S:g} s") from error
         writer.close()
         # Ignore HTTP_PROXY and related variables, which are meant for external traffic.
-        options = [("grpc.enable_http_proxy", 0)]
+        # The manifest of a checkpoint takes 80 bytes per object in the bucket, so it can exceed the default of 4 MiB.
+        options = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", -1)]
         if self._credentials is None:
             new_channel = grpc.aio.insecure_channel(target, options=options)
         else:

@@ -25,6 +25,7 @@ Back up a running deployment through any node or gateway. The backup contains ev
 started.
 Files that an earlier backup of the same node contains are not read or stored again. With several shards, the backup
 covers all of them, and the command or the gateway connects to a member of each.
+Old data that the cluster keeps in a bucket is included, and each object is copied only once.
 """
 VERIFY = "Read backups and verify the checksum of each file. Only a restore tests a backup completely."
 EPILOG = """\

@@ -2,30 +2,40 @@
 
 SST and blob files are immutable, so a checkpoint shares them with the live store and needs almost no time or space.
 However, their space cannot be reclaimed until the transfer ends and the checkpoint is deleted.
+
+The objects that the checkpoint refers to are listed as files too, and are read from the bucket. Nothing pins them: the
+deletion delay keeps an object readable after it is retired (docs/design/cold-tier.md#the-sweep).
 """
 
 import asyncio
 import os
 import shutil
-from collections.abc import Awaitable, Callable, Iterator
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from hashlib import sha256
 from pathlib import Path
 from typing import TypeVar
 
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.errors import Overloaded, Unavailable
-from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
+from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import FEATURE_LEVEL
+from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.data_dir import CHECKPOINT_DIR
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
+from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
 CHUNK_BYTES = 256 * KIB
 """Size of one file chunk. The node takes 5 ms per MiB sent with this size, and 9 ms per MiB with 1 MiB chunks."""
+OBJECT_READ_BYTES = 4 * MIB
+"""Size of one ranged read from the bucket."""
+OBJECTS_DIR = "objects/"
+"""The start of the path under which a manifest lists an object."""
 CONTENT_ID_BYTES = 4096
 """Size of the tail of an immutable file that is hashed for its content ID. An SST file has its unique ID there."""
 IDLE_TIMEOUT_S = 600.0
@@ -37,17 +47,22 @@ MAX_FLUSH_POLLS = 600
 T = TypeVar("T")
 ReadFn = Callable[[], Awaitable[object]]
 SendFn = Callable[[CheckpointResponse], Awaitable[None]]
+_Checkpoint = tuple[CheckpointManifest, list[str]]
+"""A manifest, and the bucket prefix of each object. The objects come first in the manifest's files."""
 
 
 class CheckpointService:
     """Service that creates store checkpoints and streams them to clients, one at a time."""
 
-    def __init__(self, directory: Path, kv: RocksKv, driver: Driver, stored_identity: StoredIdentity) -> None:
+    def __init__(
+        self, directory: Path, kv: RocksKv, driver: Driver, stored_identity: StoredIdentity, bucket: Bucket | None
+    ) -> None:
         """Initialize the service for the node whose data directory is ``directory``."""
         self._checkpoint_dir = directory / CHECKPOINT_DIR
         self._kv = kv
         self._driver = driver
         self._stored_identity = stored_identity
+        self._bucket = bucket
         self._is_busy = False
         self._cleanup_task: asyncio.Future[None] | None = None
 
@@ -58,29 +73,33 @@ class CheckpointService:
 
         Raises:
             Overloaded: Another checkpoint is in progress on this node.
-            Unavailable: No leader responded, the disk is full, or the client stopped responding.
+            Unavailable: No leader responded, the disk is full, the bucket is unavailable, or the client is idle.
+            DataLoss: A requested object is missing from the bucket, or truncated.
             BadRequest: A requested file index is out of range.
         """
         if self._is_busy:
             raise Overloaded("a backup is already in progress on this node; try another node", 60)
         self._is_busy = True
-        create_task: asyncio.Future[CheckpointManifest] | None = None
+        create_task: asyncio.Future[_Checkpoint] | None = None
         try:
             await self._driver.group.read_barrier()
             create_task = asyncio.ensure_future(self._create())
-            manifest = await asyncio.shield(create_task)
+            manifest, prefixes = await asyncio.shield(create_task)
             await _with_idle_timeout(send(CheckpointResponse(manifest=manifest)))
             request = await _with_idle_timeout(read())
             file_indexes = request.file_indexes if isinstance(request, CheckpointRequest) else ()
             if len(file_indexes) > len(manifest.files) or any(index >= len(manifest.files) for index in file_indexes):
                 raise BadRequest("file_indexes", f"is out of range: the checkpoint has {len(manifest.files)} files")
             for index in file_indexes:
-                await self._send_file(self._checkpoint_dir / manifest.files[index].path, send)
+                if index < len(prefixes):
+                    await self._send_object(prefixes[index], manifest.files[index], send)
+                else:
+                    await self._send_file(self._checkpoint_dir / manifest.files[index].path, send)
         finally:
             self._cleanup_task = asyncio.ensure_future(self._clean_up(create_task))
             await asyncio.shield(self._cleanup_task)
 
-    async def _clean_up(self, create_task: "asyncio.Future[CheckpointManifest] | None") -> None:
+    async def _clean_up(self, create_task: "asyncio.Future[_Checkpoint] | None") -> None:
         """Delete the checkpoint. Wait for its creation first, which continues even if the client has disconnected."""
         if create_task is not None:
             await asyncio.wait({create_task})
@@ -89,15 +108,15 @@ class CheckpointService:
         await asyncio.to_thread(shutil.rmtree, self._checkpoint_dir, ignore_errors=True)
         self._is_busy = False
 
-    async def _create(self) -> CheckpointManifest:
+    async def _create(self) -> _Checkpoint:
         # Flush most of the memtables while appends continue. Appends then block only for the data written meanwhile.
         await self._run_quiesced(self._kv.flush)
         for _ in range(MAX_FLUSH_POLLS):
             if not self._kv.is_flushing():
                 break
             await asyncio.sleep(FLUSH_POLL_S)
-        applied = await self._run_quiesced(self._copy_store)
-        return CheckpointManifest(
+        applied, rows = await self._run_quiesced(self._copy_store)
+        manifest = CheckpointManifest(
             cluster=self._stored_identity.cluster,
             node=self._stored_identity.node,
             instance_id=self._stored_identity.instance_id,
@@ -107,13 +126,19 @@ class CheckpointService:
             feature_level=FEATURE_LEVEL,
             shard_count=applied.group.shard_count,
             generation_floor=applied.group.generation_floor,
-            files=await asyncio.to_thread(lambda: list(_list_files(self._checkpoint_dir))),
         )
+        prefixes = await asyncio.to_thread(_add_objects, manifest, rows)
+        manifest.files.extend(await asyncio.to_thread(lambda: list(_list_files(self._checkpoint_dir))))
+        return manifest, prefixes
 
-    def _copy_store(self) -> AppliedState:
-        """Create the checkpoint and return its applied state. Writes must be paused so that the two match."""
+    def _copy_store(self) -> tuple[AppliedState, Iterator[ObjectRow]]:
+        """Create the checkpoint, and return its applied state and its object rows.
+
+        Writes must be paused so that all three match. The iterator reads a snapshot, so it can be consumed afterwards.
+        """
         self._kv.create_checkpoint(self._checkpoint_dir)
-        return self._driver.group.view.applied
+        view = self._driver.group.view
+        return view.applied, view.object_rows(0)
 
     async def _run_quiesced(self, work: Callable[[], T]) -> T:
         """Run ``work`` on the disk thread while writes are paused. Raises Unavailable if it fails."""
@@ -136,6 +161,18 @@ class CheckpointService:
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 await _with_idle_timeout(send(CheckpointResponse(chunk=chunk)))
 
+    async def _send_object(self, prefix: str, file: CheckpointFile, send: SendFn) -> None:
+        path = f"{prefix}/{file.path.removeprefix(OBJECTS_DIR)}"
+        if self._bucket is None:
+            raise Unavailable(f"cannot read the object {path}: this node has no bucket setting")
+        for start in range(0, file.size, OBJECT_READ_BYTES):
+            end = min(file.size, start + OBJECT_READ_BYTES)
+            content = await self._bucket.get(path, start, end)
+            if len(content) != end - start:
+                raise DataLoss(f"the object {path} is missing from the bucket, or shorter than {file.size} bytes")
+            for offset in range(0, len(content), CHUNK_BYTES):
+                await _with_idle_timeout(send(CheckpointResponse(chunk=content[offset : offset + CHUNK_BYTES])))
+
 
 async def _with_idle_timeout(operation: Awaitable[object]) -> object:
     try:
@@ -143,6 +180,16 @@ async def _with_idle_timeout(operation: Awaitable[object]) -> object:
             return await operation
     except TimeoutError:
         raise Unavailable(f"checkpoint transfer timed out: the client was idle for {IDLE_TIMEOUT_S:g} s") from None
+
+
+def _add_objects(manifest: CheckpointManifest, rows: Iterable[ObjectRow]) -> list[str]:
+    """Add the live objects to the manifest, and return their prefixes. Keeping the rows would take far more memory."""
+    prefixes = []
+    for row in rows:
+        if row.is_live:
+            manifest.files.add(path=OBJECTS_DIR + row.name, size=row.size, sha256=row.sha256)
+            prefixes.append(sys.intern(row.prefix))
+    return prefixes
 
 
 def _list_files(directory: Path) -> Iterator[CheckpointFile]:

@@ -1,9 +1,12 @@
 """Offline inspection of data directories, and unsafe recovery of one of them as a new single-node cluster."""
 
 import contextlib
-from collections.abc import Callable
+import hashlib
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.common.ids import NodeId
@@ -12,14 +15,17 @@ from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica import unsafe_recovery
 from durable_streams_cluster.replica.bootstrap import derive_cluster_id
 from durable_streams_cluster.replica.unsafe_recovery import DataDirInfo, LogSummary
-from durable_streams_cluster.storage import identity, keys, quarantine
+from durable_streams_cluster.storage import codecs, identity, keys, quarantine
 from durable_streams_cluster.storage.ballast import stat_disk
+from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.data_dir import is_shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.storage.kv import BallastTooSmall, ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
+from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
+from durable_streams_cluster.streams.objects import ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.recovery import RestorePoint
 
 _UNREADABLE_ADVICE: Final = (
@@ -82,7 +88,8 @@ def _inspect(path: Path) -> DataDirInfo:
             if stored_identity.bootstrapped:
                 summary = unsafe_recovery.inspect_log(kv, stored_identity.initial_membership)
             unsafe_recovery.verify_data(kv)
-            return _build_report(path, stored_identity, summary)
+            objects = tuple(row for row in StreamReader(kv).object_rows(0) if row.is_live)
+            return replace(_build_report(path, stored_identity, summary), objects=objects)
     except CorruptData as error:
         return _build_report(path, stored_identity or _try_read_identity_file(path), corruption=error.diagnosis)
 
@@ -96,11 +103,17 @@ def _exists(path: Path) -> bool:
     return True
 
 
+async def is_object_intact(bucket: Bucket, row: ObjectRow) -> bool:
+    """Download an object, and return whether it exists and matches its checksum. Raises Unavailable."""
+    return hashlib.sha256(await bucket.get(row.path, 0, row.size)).digest() == row.sha256
+
+
 def recover(
     report: DataDirInfo,
     randrange: Callable[[int], int],
     name: str | None = None,
     restore_point: RestorePoint | None = None,
+    claim: PrefixClaim | None = None,
 ) -> RecoveryResult:
     """Turn an inspected data directory into a new single-node cluster.
 
@@ -112,6 +125,8 @@ def recover(
         randrange: Returns a random integer below its argument.
         name: The new node name. Defaults to the current one.
         restore_point: Set if the directory is from a backup.
+        claim: The prefix and the bucket URL to which a restore has copied the live objects. Without it, the new cluster
+            inherits the objects where they are.
 
     Raises:
         DataDirLocked: Another process is using the directory.
@@ -131,6 +146,8 @@ def recover(
         new_identity, batch = _build_recovery_batch(
             kv, stored_identity, summary, randrange, NodeId(name or stored_identity.node), restore_point
         )
+        if claim is not None:
+            _adopt_objects(kv, batch, report.objects, replace(claim, cluster=new_identity.cluster))
         try:
             kv.write(batch)
         except BallastTooSmall:
@@ -169,6 +186,18 @@ def _build_recovery_batch(
     batch.put(ColumnFamily.LOG, keys.INSTANCE_ID, member.instance_id.to_bytes(8, "big"))
     batch.put(ColumnFamily.LOG, keys.RECOVERED_IDENTITY, identity.encode(new_identity))
     return new_identity, batch
+
+
+def _adopt_objects(kv: KvView, batch: WriteBatch, rows: Iterable[ObjectRow], claim: PrefixClaim) -> None:
+    """Stage the writes that point the live rows to their copies, and that claim the prefix of those copies."""
+    view = StreamReader(kv)
+    for row in rows:
+        encoded = codecs.encode_object_row(replace(row, prefix=claim.prefix))
+        batch.put(ColumnFamily.DATA, keys.object_row(view.epoch, row.number), encoded)
+    state = view.bucket_state()
+    # Skip a number, so that an object that was still being uploaded, and is not in the backup, cannot gain references.
+    state = replace(state, claim=claim, last_object=state.last_object + 1, inherited_objects=0, swept_wall_ms=0)
+    batch.put(ColumnFamily.DATA, keys.bucket_state(view.epoch), codecs.encode_bucket_state(state))
 
 
 def _read_identity(path: Path, kv: KvView) -> StoredIdentity:

@@ -3,20 +3,31 @@
 Each shard has its own data directory, and the restore works in a staging directory inside it. A node does not start
 while that exists. The restore can be interrupted at any point and resumes without downloading files again. Once all
 shards are staged, their files are moved into place.
+
+The objects of a backup are not staged. They go from the repository to the bucket, under a new prefix for each shard.
 """
 
+import asyncio
 import contextlib
+import hashlib
 import shutil
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile
 from durable_streams_client.admin.backup.operations import FILES, compute_sha256
 from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Repository
 from durable_streams_client.errors import RepositoryError
-from durable_streams_cluster.admin.offline import inspect_data_dir, recover
-from durable_streams_cluster.common.errors import ConfigError, NewerBuildRequired, StorageError
+from durable_streams_cluster.admin.checkpoint import OBJECTS_DIR
+from durable_streams_cluster.admin.offline import inspect_data_dir, is_object_intact, recover
+from durable_streams_cluster.cold_tier.ownership import generate_prefix
+from durable_streams_cluster.common.errors import ConfigError, NewerBuildRequired, StorageError, Unavailable
 from durable_streams_cluster.raft import FEATURE_LEVEL
+from durable_streams_cluster.storage.bucket import Bucket, check_access
 from durable_streams_cluster.storage.data_dir import (
     CHECKPOINT_DIR,
     ERASED_FILE,
@@ -28,17 +39,32 @@ from durable_streams_cluster.storage.data_dir import (
     write_file_atomic,
 )
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
+from durable_streams_cluster.streams.objects import ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.recovery import RestorePoint
 from durable_streams_common.fsync import full_fsync
 
-_KEY_FILE, _DONE_FILE = "backup", "done"
+_KEY_FILE, _PREFIX_FILE, _DONE_FILE = "backup", "prefix", "done"
 """Marker files in the staging directory.
 
-``_KEY_FILE`` holds the restore key: the backup ID, the shard and the node name. An interrupted restore is resumed only
-if its key matches. ``_DONE_FILE`` exists once the files are ready to be moved into place.
+``_KEY_FILE`` holds the restore key: the backup ID, the shard, the node name and the bucket URL. An interrupted restore
+is resumed only if its key matches. ``_PREFIX_FILE`` holds the shard's new prefix in the bucket. ``_DONE_FILE`` exists
+once the files are ready to be moved into place.
 """
 _IGNORED_ENTRIES = frozenset((RESTORE_DIR, "lock", "lost+found"))
 """Entries that a data directory may contain and still count as empty."""
+_BAD_BACKUP_ADVICE = "Nothing was restored. Next step: restore another backup; see 'admin backup list'"
+
+
+class TargetBucket(NamedTuple):
+    """The bucket of the restored cluster."""
+
+    url: str
+    bucket: Bucket
+
+
+def has_objects(backup: Manifest) -> bool:
+    """Return whether the cluster kept data in a bucket, so that a restore needs one too."""
+    return any(file.path.startswith(OBJECTS_DIR) for file in backup.files)
 
 
 def restore(
@@ -49,6 +75,7 @@ def restore(
     randrange: Callable[[int], int],
     on_progress: Callable[[int], None],
     shard: int | None = None,
+    target: TargetBucket | None = None,
 ) -> list[StoredIdentity]:
     """Restore ``backup`` into ``directory`` and return the node's new identity in each restored shard.
 
@@ -61,12 +88,14 @@ def restore(
         on_progress: Called with the number of additional bytes restored.
         shard: The only shard to restore. By default, each of several shards gets a subdirectory, as with
             ``serve --shards``.
+        target: The bucket to which the backup's objects are uploaded.
 
     Raises:
-        ConfigError: The directory contains other files, or the backup has no such shard.
+        ConfigError: The directory contains other files, the backup has no such shard, or it needs a bucket.
         NewerBuildRequired: The backup needs a higher feature level than this build supports.
         RepositoryError: A file of the backup is missing, corrupt or unreadable.
         StorageError: The directory is not writable, or a store was already corrupt when it was backed up.
+        Unavailable: The bucket cannot be used.
     """
     newest = max(backup.shards, key=lambda part: part.feature_level)
     if newest.feature_level > FEATURE_LEVEL:
@@ -75,13 +104,36 @@ def restore(
             f"{newest.feature_level}, but this build supports only {FEATURE_LEVEL}. Next step: restore it with that "
             "version or a newer one"
         )
+    if target is not None:
+        asyncio.run(check_access(target.bucket))
+    elif has_objects(backup):
+        raise ConfigError(
+            f"backup {backup.id} contains objects from a bucket. Next step: pass the bucket of the new cluster with "
+            "--bucket URL. You can use the old cluster's bucket, because a restore does not change existing objects"
+        )
     directories = _select_directories(backup, directory, shard)
     node = node or backup.shards[min(directories)].node
-    restore_keys = {number: f"{backup.id} {number} {node}" for number in directories}
+    restore_keys = {number: f"{backup.id} {number} {node} {target.url if target else ''}" for number in directories}
 
     def is_staged(number: int) -> bool:
         staging_dir = directories[number] / RESTORE_DIR
         return (staging_dir / _DONE_FILE).exists() and _read_restore_key(staging_dir) == restore_keys[number]
+
+    def recover_staged(staging_dir: Path) -> None:
+        """Verify the staged store, upload its objects, and make it a new cluster that reuses no later offset."""
+        report, claim = inspect_data_dir(staging_dir), None
+        if report.corruption:
+            raise StorageError(
+                f"the backup contains a corrupt store: {report.corruption}. Next step: restore another backup"
+            )
+        if target is not None:
+            claim = PrefixClaim(_choose_prefix(staging_dir, randrange), target.url)
+            copies = (replace(row, prefix=claim.prefix) for row in report.objects)
+            asyncio.run(_upload_objects(repository, target.bucket, copies, on_progress))
+        point = RestorePoint(backup.id, max(part.generation_floor for part in backup.shards))
+        recover(report, randrange, node, point, claim)
+        write_file_atomic(staging_dir / ERASED_FILE, b"")  # The time of the last erasure cycle is unknown.
+        write_file_atomic(staging_dir / _DONE_FILE, b"")
 
     with _locked(directory, directories):
         # The last shard is prepared first, staged last and moved last. So its state is that of the whole restore.
@@ -95,8 +147,9 @@ def restore(
                     on_progress(backup.shards[number].size)
                     continue
                 for file in backup.shards[number].files:
-                    _download(repository, file, path / RESTORE_DIR / file.path, on_progress)
-                _recover_staged(path / RESTORE_DIR, backup, node, randrange)
+                    if not file.path.startswith(OBJECTS_DIR):
+                        _download(repository, file, path / RESTORE_DIR / file.path, on_progress)
+                recover_staged(path / RESTORE_DIR)
         return [_move_into_place(path) for path in directories.values()]
 
 
@@ -159,30 +212,49 @@ def _download(repository: Repository, file: StoredFile, path: Path, on_progress:
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     partial_path = path.with_name(f"{path.name}.part")
-    advice = "Nothing was restored. Next step: restore another backup; see 'admin backup list'"
     try:
         with repository.open(f"{FILES}/{file.sha256}") as content, partial_path.open("wb") as target:
             shutil.copyfileobj(content, target, CHUNK_BYTES)
             target.flush()
             full_fsync(target.fileno())
     except FileNotFoundError:
-        raise RepositoryError(f"{file.path} is missing from this backup. {advice}") from None
+        raise RepositoryError(f"{file.path} is missing from this backup. {_BAD_BACKUP_ADVICE}") from None
     with partial_path.open("rb") as written:
         if compute_sha256(written, on_progress) != file.sha256:
-            raise RepositoryError(f"{file.path} is corrupt in this backup: checksum mismatch. {advice}")
+            raise RepositoryError(f"{file.path} is corrupt in this backup: checksum mismatch. {_BAD_BACKUP_ADVICE}")
     partial_path.rename(path)
 
 
-def _recover_staged(staging_dir: Path, backup: Manifest, node: str, randrange: Callable[[int], int]) -> None:
-    """Verify the staged store and make it a new cluster, so that offsets issued after the backup are never reused."""
-    report = inspect_data_dir(staging_dir)
-    if report.corruption:
-        raise StorageError(
-            f"the backup contains a corrupt store: {report.corruption}. Next step: restore another backup"
-        )
-    recover(report, randrange, node, RestorePoint(backup.id, max(shard.generation_floor for shard in backup.shards)))
-    write_file_atomic(staging_dir / ERASED_FILE, b"")  # The time of the last erasure cycle is unknown.
-    write_file_atomic(staging_dir / _DONE_FILE, b"")
+def _choose_prefix(staging_dir: Path, randrange: Callable[[int], int]) -> str:
+    """Return a new prefix, or that of the interrupted restore, so that its uploads are neither repeated nor leaked."""
+    if not (path := staging_dir / _PREFIX_FILE).exists():
+        rng = Random(randrange(2**128))  # noqa: S311 (a prefix must be unique, but is not secret)
+        write_file_atomic(path, generate_prefix(rng).encode())
+    return path.read_text()
+
+
+async def _upload_objects(
+    repository: Repository, bucket: Bucket, rows: Iterable[ObjectRow], on_progress: Callable[[int], None]
+) -> None:
+    """Copy each object from the repository to its row's path, unless it is there already, and read it back."""
+    for row in rows:
+        if not await is_object_intact(bucket, row):
+            await bucket.put(row.path, _read_object(repository, row))
+            if not await is_object_intact(bucket, row):
+                raise Unavailable(f"the bucket returned damaged content for {row.path}. Next step: run this again")
+        on_progress(row.size)
+
+
+def _read_object(repository: Repository, row: ObjectRow) -> bytes:
+    name = OBJECTS_DIR + row.name
+    try:
+        with repository.open(f"{FILES}/{row.sha256.hex()}") as file:
+            content = file.read()
+    except FileNotFoundError:
+        raise RepositoryError(f"{name} is missing from this backup. {_BAD_BACKUP_ADVICE}") from None
+    if hashlib.sha256(content).digest() != row.sha256:
+        raise RepositoryError(f"{name} is corrupt in this backup: checksum mismatch. {_BAD_BACKUP_ADVICE}")
+    return content
 
 
 def _move_into_place(directory: Path) -> StoredIdentity:

@@ -99,6 +99,11 @@ def _recover(options: argparse.Namespace, plan: RecoveryPlan) -> RecoveryResult 
     _report(f"WARNING: this {verb} cluster {cluster} with a new one, created from {plan.source.directory}")
     for text in plan.possible_losses:
         _report(f"WARNING: {text}")
+    if plan.source.objects:
+        _report(
+            "WARNING: if this directory is older than the deletion delay (at most 24 hours), objects that it needs may "
+            f"have been deleted from the bucket. Check with: admin verify {plan.source.directory} --bucket URL"
+        )
     if not options.unsafe:
         _report("dry run: nothing was changed. To recover, repeat the command with --unsafe")
         return None
@@ -132,6 +137,11 @@ def _format_table(reports: Sequence[DataDirInfo], plan: RecoveryPlan) -> str:
 def _format_result(recovered: RecoveryResult) -> str:
     node, cluster = recovered.identity.node, recovered.identity.cluster
     note = "This shard accepts writes once it has reached all other shards.\n" if _is_shard(recovered.before) else ""
+    if prefixes := ", ".join(sorted({row.prefix for row in recovered.before.objects})):
+        note += (
+            f"Keep the bucket setting. The cluster copies its objects from {prefixes} to a new prefix.\n"
+            "Remove an old prefix only when the new one exists and durable_streams_bucket_inherited_objects is 0.\n"
+        )
     return (
         f"{logs.escape(recovered.before.directory)} now belongs to cluster {cluster}, with {node} as its only member.\n"
         f"Start {node} as before. Then start the other nodes on new directories, with --join and the peer address "

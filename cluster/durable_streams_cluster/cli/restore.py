@@ -1,10 +1,11 @@
 """``durable-streams admin restore`` and ``admin verify``: offline operations on data directories."""
 
 import argparse
+import asyncio
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -17,12 +18,15 @@ from durable_streams_client.cli.common import add_output_option
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import RepositoryError
-from durable_streams_cluster.admin.offline import inspect_data_dir
-from durable_streams_cluster.admin.restore import restore
+from durable_streams_cluster.admin.offline import inspect_data_dir, is_object_intact
+from durable_streams_cluster.admin.restore import TargetBucket, has_objects, restore
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, reports_config_errors
-from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError
-from durable_streams_cluster.config.node import parse_node
+from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError, Unavailable
+from durable_streams_cluster.config.node import parse_bucket, parse_node
+from durable_streams_cluster.server.environment import open_bucket
+from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry import logs
+from durable_streams_cluster.telemetry.metrics import Metrics
 
 _RESTORE = """\
 Restore a backup into an empty directory. The result is the only member of a new cluster with a new ID: start it, and
@@ -30,6 +34,8 @@ let other nodes join with empty directories. No running node is affected.
 
 A restore keeps the shard count. It restores all shards into the layout of serve --shards N, or one shard with --shard.
 All shards of a deployment must be restored from the same backup.
+
+If the cluster kept old data in a bucket, the backup contains it. The restore uploads it to --bucket under a new prefix.
 """
 _RESTORE_EPILOG = """\
 REPOSITORY is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after
@@ -45,7 +51,7 @@ exit codes: 0 success, 1 rejected or corrupt, 2 usage error, or a directory that
 """
 _VERIFY = """\
 Read every log entry and append in the data directories of stopped nodes, and report their state and any corruption.
-Nothing is changed.
+With --bucket, also download and check every object that they refer to. Nothing is changed.
 """
 _VERIFY_EPILOG = """\
 examples:
@@ -66,6 +72,7 @@ def configure(parser: CommandParser) -> None:
     parser.add_argument("--node", metavar="NAME", type=parse_node, help="the node's name (default: as in the backup)")
     parser.add_argument("--shards", metavar="N", type=int, help="fail unless the backup has N shards")
     parser.add_argument("--shard", metavar="K", type=int, help="restore only shard K, into DIR itself (default: all)")
+    _add_bucket_option(parser, "the bucket of the new cluster")
     add_output_option(parser)
 
 
@@ -73,17 +80,23 @@ def configure_verify(parser: CommandParser) -> None:
     """Define ``admin verify``."""
     parser.define(reports_config_errors(partial(_run, _verify)), _VERIFY, _VERIFY_EPILOG)
     parser.add_argument("directories", metavar="DIR", nargs="+", help="the data directory of a stopped node")
+    _add_bucket_option(parser, "the bucket of the cluster")
+
+
+def _add_bucket_option(parser: CommandParser, role: str) -> None:
+    parser.add_argument("--bucket", metavar="URL", type=parse_bucket, help=f"{role} (default: $DURABLE_STREAMS_BUCKET)")
 
 
 def _run(
-    action: Callable[[argparse.Namespace], int], parser: CommandParser, argv: list[str], _environ: Mapping[str, str]
+    action: Callable[[argparse.Namespace], int], parser: CommandParser, argv: list[str], environ: Mapping[str, str]
 ) -> int:
+    parser.set_defaults(bucket=environ.get("DURABLE_STREAMS_BUCKET") or None)
     options = parser.parse_args(argv)
     try:
         return action(options)
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: stop that node") from error
-    except (RepositoryError, StorageError, ValueError) as error:
+    except (RepositoryError, StorageError, Unavailable, ValueError) as error:
         return report(str(error), EXIT_FAULT)
 
 
@@ -98,6 +111,7 @@ def _restore(options: argparse.Namespace) -> int:
                 f"change the shard count. Next step: use --shards {shard_count}, or choose another --backup"
             )
         size = sum(part.size for number, part in enumerate(backup.shards) if options.shard in (None, number))
+        url = options.bucket if has_objects(backup) else None
         identities = restore(
             repository,
             backup,
@@ -106,6 +120,7 @@ def _restore(options: argparse.Namespace) -> int:
             SystemRandom().randrange,
             lambda count: bar.advance(count, size),
             options.shard,
+            TargetBucket(url, open_bucket(url, Metrics())) if url else None,
         )
     node, cluster = identities[0].node, identities[0].cluster
     if options.output == "json":
@@ -122,6 +137,8 @@ def _restore(options: argparse.Namespace) -> int:
             f"{backup.id}.\nStart it with --node {node} --shards {shard_count} --shard {options.shard}"
             f"{' and --directory' if options.shard else ''}."
         )
+    if url:
+        steps += f"\nIts old data is in the bucket, under a new prefix. Start every node with --bucket {url}."
     sys.stdout.write(
         f"Restored backup {backup.id} of cluster {backup.cluster}, taken at {backup.taken_at}, to "
         f"{options.directory}.\n{steps}\n"
@@ -160,12 +177,27 @@ def _verify(options: argparse.Namespace) -> int:
     code = EXIT_OK
     for directory in options.directories:
         info = inspect_data_dir(Path(directory))
-        if info.corruption:
+        damaged = asyncio.run(_find_damaged(options.bucket, info.objects)) if options.bucket and info.objects else []
+        if info.corruption or damaged:
             code = EXIT_FAULT
-            summary = f"corrupt: {info.corruption}"
+            summary = f"corrupt: {info.corruption or 'objects are missing or damaged: ' + ', '.join(damaged)}"
         elif info.summary is None:
             summary = f"intact; {info.node} has stored nothing yet"
         else:
             summary = f"intact; {info.node} of cluster {info.cluster}, last index {info.summary.last.index}"
+            if info.objects:
+                result = "are intact" if options.bucket else "were not checked; pass --bucket to check them"
+                summary += f"; {len(info.objects)} objects in the bucket {result}"
         sys.stdout.write(f"{logs.escape(f'{directory}: {summary}')}\n")
     return code
+
+
+async def _find_damaged(url: str, rows: Sequence[ObjectRow]) -> list[str]:
+    """Return the paths of the objects that are missing from the bucket or do not match their checksums."""
+    bucket, total, damaged = open_bucket(url, Metrics()), sum(row.size for row in rows), []
+    with ProgressBar(sys.stderr.isatty()) as bar:
+        for row in rows:
+            if not await is_object_intact(bucket, row):
+                damaged.append(row.path)
+            bar.advance(row.size, total)
+    return damaged

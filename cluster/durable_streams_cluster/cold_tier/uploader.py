@@ -1,6 +1,7 @@
 """The assembly of blocks into objects, and their upload (docs/design/cold-tier.md#uploads)."""
 
 import asyncio
+import hashlib
 import re
 from collections.abc import Generator
 from dataclasses import dataclass, field
@@ -35,6 +36,7 @@ class _PendingObject:
     started_s: float = 0.0
     size: int = 0
     parts: list[bytes] = field(default_factory=list)
+    digest: "hashlib._Hash" = field(default_factory=hashlib.sha256)
     extents: list[ColdExtent] = field(default_factory=list)
     """The extent of each part, without its object number."""
     ranges: dict[StreamRef, tuple[int, int]] = field(default_factory=dict)
@@ -133,14 +135,15 @@ class Uploader:
         if not pending.parts:
             pending.started_s = asyncio.get_running_loop().time()
         pending.parts.append(encrypted)
+        pending.digest.update(encrypted)
         pending.extents.append(extent)
         pending.size += len(encrypted)
         return True
 
     async def _upload_pending(self) -> None:
-        content, extents = b"".join(self._pending.parts), self._pending.extents
+        content, extents, sha256 = b"".join(self._pending.parts), self._pending.extents, self._pending.digest.digest()
         self._pending = _PendingObject()
-        row = await self._add_row(len(content), tuple(extent.block for extent in extents))
+        row = await self._add_row(len(content), tuple(extent.block for extent in extents), sha256)
         await self._put(row, content, extents)
         del content
         proposals = ProposalLimiter()
@@ -165,11 +168,11 @@ class Uploader:
         stored_bytes = meta.stored_bytes_upto(extent.end) - meta.stored_bytes_upto(extent.start)
         return stored_bytes > 0 if extent.end <= meta.cold_upto else stored_bytes == extent.end - extent.start
 
-    async def _add_row(self, size: int, blocks: tuple[BlockId, ...]) -> ObjectRow:
+    async def _add_row(self, size: int, blocks: tuple[BlockId, ...], sha256: bytes = b"") -> ObjectRow:
         prefix = await self._owner.confirm()
         number = self._view.bucket_state().last_object + 1
         # The random part keeps a copy of this cluster from overwriting the object.
-        row = ObjectRow(number, prefix, f"{number:012}-{self._rng.getrandbits(64):016x}", size)
+        row = ObjectRow(number, prefix, f"{number:012}-{self._rng.getrandbits(64):016x}", size, sha256=sha256)
         await self._group.propose(AddObject(row, blocks), COMMAND_OVERHEAD_BYTES + 32 * len(blocks))
         self._check_newest(row)
         return row

@@ -28,6 +28,7 @@ from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
+from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.streams.recovery import RestorePoint, recover_group, restore_group
 
 # Inspecting data directories
@@ -61,6 +62,8 @@ class DataDirInfo(msgspec.Struct, frozen=True):
     """None if the directory is corrupt or was never used."""
     corruption: str = ""
     """A description of the corruption that makes the directory unusable; empty if there is none."""
+    objects: tuple[ObjectRow, ...] = ()
+    """The live objects that the applied state has in the bucket."""
 
 
 def inspect_log(kv: KvView, initial_membership: Membership) -> LogSummary:

@@ -313,7 +313,7 @@ class NodeServices(Generic[F]):
                 is_shard=sharded is not None,
             )
             if isinstance(kv, RocksKv):
-                checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity)
+                checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity, bucket)
         admin_backend = AdminBackend(
             shards=ShardAdmin(
                 shards=shards,

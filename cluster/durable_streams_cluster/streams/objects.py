@@ -55,6 +55,8 @@ class ObjectRow(msgspec.Struct, frozen=True, array_like=True):
     """Whether an extent has ever referred to the object, which implies that its upload was verified."""
     retired_ms: int | None = None
     """The cluster time at which the object was found to hold no live block."""
+    sha256: bytes = b""
+    """The digest of the content, with which backups and restores check an object without decrypting it."""
 
     @property
     def path(self) -> str:

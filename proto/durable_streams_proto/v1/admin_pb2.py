@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from durable_streams_proto.v1 import peer_pb2 as durable__streams__proto_dot_v1_dot_peer__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$durable_streams_proto/v1/admin.proto\x12\x12\x64urable_streams.v1\x1a#durable_streams_proto/v1/peer.proto\"\x0e\n\x0cPurgeRequest\"?\n\rPurgeResponse\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.durable_streams.v1.ShardPurge\"+\n\nShardPurge\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x65rror\x18\x02 \x01(\t\"-\n\x0bHoldRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07hold_id\x18\x02 \x01(\t\" \n\x0cHoldResponse\x12\x10\n\x08since_ms\x18\x01 \x01(\x04\"X\n\x12ReleaseHoldRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07hold_id\x18\x02 \x01(\t\x12\x15\n\x08since_ms\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0b\n\t_since_ms\"\'\n\x13ReleaseHoldResponse\x12\x10\n\x08was_held\x18\x01 \x01(\x08\")\n\x11\x43heckpointRequest\x12\x14\n\x0c\x66ile_indexes\x18\x01 \x03(\r\"l\n\x12\x43heckpointResponse\x12:\n\x08manifest\x18\x01 \x01(\x0b\x32&.durable_streams.v1.CheckpointManifestH\x00\x12\x0f\n\x05\x63hunk\x18\x02 \x01(\x0cH\x00\x42\t\n\x07payload\"\xef\x01\n\x12\x43heckpointManifest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x13\n\x0binstance_id\x18\x03 \x01(\x06\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\r\n\x05index\x18\x05 \x01(\x04\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x15\n\rfeature_level\x18\x07 \x01(\r\x12\x31\n\x05\x66iles\x18\x08 \x03(\x0b\x32\".durable_streams.v1.CheckpointFile\x12\x18\n\x10generation_floor\x18\t \x01(\x04\x12\x13\n\x0bshard_count\x18\n \x01(\r\"@\n\x0e\x43heckpointFile\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x12\n\ncontent_id\x18\x03 \x01(\t\"\x1d\n\x0cUsageRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\"?\n\rUsageResponse\x12.\n\x06owners\x18\x01 \x03(\x0b\x32\x1e.durable_streams.v1.OwnerUsage\"B\n\nOwnerUsage\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0f\n\x07streams\x18\x02 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x03 \x01(\x04\"\x11\n\x0f\x44iagnoseRequest\"\x80\x01\n\x10\x44iagnoseResponse\x12>\n\x05\x66iles\x18\x01 \x03(\x0b\x32/.durable_streams.v1.DiagnoseResponse.FilesEntry\x1a,\n\nFilesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"C\n\rStatusRequest\x12\x14\n\x0cmembers_only\x18\x01 \x01(\x08\x12\x12\n\x05shard\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\x08\n\x06_shard\"\xfb\x01\n\x0eStatusResponse\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0e\n\x06leader\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x18\n\x10leader_confirmed\x18\x04 \x01(\x08\x12\x31\n\x07members\x18\x05 \x03(\x0b\x32 .durable_streams.v1.MemberStatus\x12\x0c\n\x04node\x18\x06 \x01(\t\x12\x12\n\x05shard\x18\x07 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05\x65rror\x18\x08 \x01(\t\x12\x32\n\x06shards\x18\t \x03(\x0b\x32\".durable_streams.v1.StatusResponseB\x08\n\x06_shard\"\xd8\x01\n\x0cMemberStatus\x12*\n\x06member\x18\x01 \x01(\x0b\x32\x1a.durable_streams.v1.Member\x12\x11\n\treachable\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x36\n\x06report\x18\x04 \x01(\x0b\x32&.durable_streams.v1.NodeStatusResponse\x12\x18\n\x0bmatch_index\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x03lag\x18\x06 \x01(\x04H\x01\x88\x01\x01\x42\x0e\n\x0c_match_indexB\x06\n\x04_lag2\xbe\x05\n\x05\x41\x64min\x12O\n\x06Status\x12!.durable_streams.v1.StatusRequest\x1a\".durable_streams.v1.StatusResponse\x12\x65\n\x10\x43hangeMembership\x12\'.durable_streams.v1.MemberChangeRequest\x1a(.durable_streams.v1.MemberChangeResponse\x12U\n\x08\x44iagnose\x12#.durable_streams.v1.DiagnoseRequest\x1a$.durable_streams.v1.DiagnoseResponse\x12L\n\x05Usage\x12 .durable_streams.v1.UsageRequest\x1a!.durable_streams.v1.UsageResponse\x12_\n\nCheckpoint\x12%.durable_streams.v1.CheckpointRequest\x1a&.durable_streams.v1.CheckpointResponse(\x01\x30\x01\x12I\n\x04Hold\x12\x1f.durable_streams.v1.HoldRequest\x1a .durable_streams.v1.HoldResponse\x12^\n\x0bReleaseHold\x12&.durable_streams.v1.ReleaseHoldRequest\x1a\'.durable_streams.v1.ReleaseHoldResponse\x12L\n\x05Purge\x12 .durable_streams.v1.PurgeRequest\x1a!.durable_streams.v1.PurgeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$durable_streams_proto/v1/admin.proto\x12\x12\x64urable_streams.v1\x1a#durable_streams_proto/v1/peer.proto\"\x0e\n\x0cPurgeRequest\"?\n\rPurgeResponse\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.durable_streams.v1.ShardPurge\"+\n\nShardPurge\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\r\n\x05\x65rror\x18\x02 \x01(\t\"-\n\x0bHoldRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07hold_id\x18\x02 \x01(\t\" \n\x0cHoldResponse\x12\x10\n\x08since_ms\x18\x01 \x01(\x04\"X\n\x12ReleaseHoldRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07hold_id\x18\x02 \x01(\t\x12\x15\n\x08since_ms\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0b\n\t_since_ms\"\'\n\x13ReleaseHoldResponse\x12\x10\n\x08was_held\x18\x01 \x01(\x08\")\n\x11\x43heckpointRequest\x12\x14\n\x0c\x66ile_indexes\x18\x01 \x03(\r\"l\n\x12\x43heckpointResponse\x12:\n\x08manifest\x18\x01 \x01(\x0b\x32&.durable_streams.v1.CheckpointManifestH\x00\x12\x0f\n\x05\x63hunk\x18\x02 \x01(\x0cH\x00\x42\t\n\x07payload\"\xef\x01\n\x12\x43heckpointManifest\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x13\n\x0binstance_id\x18\x03 \x01(\x06\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\r\n\x05index\x18\x05 \x01(\x04\x12\x0f\n\x07version\x18\x06 \x01(\t\x12\x15\n\rfeature_level\x18\x07 \x01(\r\x12\x31\n\x05\x66iles\x18\x08 \x03(\x0b\x32\".durable_streams.v1.CheckpointFile\x12\x18\n\x10generation_floor\x18\t \x01(\x04\x12\x13\n\x0bshard_count\x18\n \x01(\r\"P\n\x0e\x43heckpointFile\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\x12\n\ncontent_id\x18\x03 \x01(\t\x12\x0e\n\x06sha256\x18\x04 \x01(\x0c\"\x1d\n\x0cUsageRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\t\"?\n\rUsageResponse\x12.\n\x06owners\x18\x01 \x03(\x0b\x32\x1e.durable_streams.v1.OwnerUsage\"B\n\nOwnerUsage\x12\r\n\x05owner\x18\x01 \x01(\t\x12\x0f\n\x07streams\x18\x02 \x01(\x04\x12\x14\n\x0cstored_bytes\x18\x03 \x01(\x04\"\x11\n\x0f\x44iagnoseRequest\"\x80\x01\n\x10\x44iagnoseResponse\x12>\n\x05\x66iles\x18\x01 \x03(\x0b\x32/.durable_streams.v1.DiagnoseResponse.FilesEntry\x1a,\n\nFilesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"C\n\rStatusRequest\x12\x14\n\x0cmembers_only\x18\x01 \x01(\x08\x12\x12\n\x05shard\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\x08\n\x06_shard\"\xfb\x01\n\x0eStatusResponse\x12\x0f\n\x07\x63luster\x18\x01 \x01(\t\x12\x0e\n\x06leader\x18\x02 \x01(\t\x12\x0c\n\x04term\x18\x03 \x01(\x04\x12\x18\n\x10leader_confirmed\x18\x04 \x01(\x08\x12\x31\n\x07members\x18\x05 \x03(\x0b\x32 .durable_streams.v1.MemberStatus\x12\x0c\n\x04node\x18\x06 \x01(\t\x12\x12\n\x05shard\x18\x07 \x01(\rH\x00\x88\x01\x01\x12\r\n\x05\x65rror\x18\x08 \x01(\t\x12\x32\n\x06shards\x18\t \x03(\x0b\x32\".durable_streams.v1.StatusResponseB\x08\n\x06_shard\"\xd8\x01\n\x0cMemberStatus\x12*\n\x06member\x18\x01 \x01(\x0b\x32\x1a.durable_streams.v1.Member\x12\x11\n\treachable\x18\x02 \x01(\x08\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x36\n\x06report\x18\x04 \x01(\x0b\x32&.durable_streams.v1.NodeStatusResponse\x12\x18\n\x0bmatch_index\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x03lag\x18\x06 \x01(\x04H\x01\x88\x01\x01\x42\x0e\n\x0c_match_indexB\x06\n\x04_lag2\xbe\x05\n\x05\x41\x64min\x12O\n\x06Status\x12!.durable_streams.v1.StatusRequest\x1a\".durable_streams.v1.StatusResponse\x12\x65\n\x10\x43hangeMembership\x12\'.durable_streams.v1.MemberChangeRequest\x1a(.durable_streams.v1.MemberChangeResponse\x12U\n\x08\x44iagnose\x12#.durable_streams.v1.DiagnoseRequest\x1a$.durable_streams.v1.DiagnoseResponse\x12L\n\x05Usage\x12 .durable_streams.v1.UsageRequest\x1a!.durable_streams.v1.UsageResponse\x12_\n\nCheckpoint\x12%.durable_streams.v1.CheckpointRequest\x1a&.durable_streams.v1.CheckpointResponse(\x01\x30\x01\x12I\n\x04Hold\x12\x1f.durable_streams.v1.HoldRequest\x1a .durable_streams.v1.HoldResponse\x12^\n\x0bReleaseHold\x12&.durable_streams.v1.ReleaseHoldRequest\x1a\'.durable_streams.v1.ReleaseHoldResponse\x12L\n\x05Purge\x12 .durable_streams.v1.PurgeRequest\x1a!.durable_streams.v1.PurgeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -55,25 +55,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHECKPOINTMANIFEST']._serialized_start=589
   _globals['_CHECKPOINTMANIFEST']._serialized_end=828
   _globals['_CHECKPOINTFILE']._serialized_start=830
-  _globals['_CHECKPOINTFILE']._serialized_end=894
-  _globals['_USAGEREQUEST']._serialized_start=896
-  _globals['_USAGEREQUEST']._serialized_end=925
-  _globals['_USAGERESPONSE']._serialized_start=927
-  _globals['_USAGERESPONSE']._serialized_end=990
-  _globals['_OWNERUSAGE']._serialized_start=992
-  _globals['_OWNERUSAGE']._serialized_end=1058
-  _globals['_DIAGNOSEREQUEST']._serialized_start=1060
-  _globals['_DIAGNOSEREQUEST']._serialized_end=1077
-  _globals['_DIAGNOSERESPONSE']._serialized_start=1080
-  _globals['_DIAGNOSERESPONSE']._serialized_end=1208
-  _globals['_DIAGNOSERESPONSE_FILESENTRY']._serialized_start=1164
-  _globals['_DIAGNOSERESPONSE_FILESENTRY']._serialized_end=1208
-  _globals['_STATUSREQUEST']._serialized_start=1210
-  _globals['_STATUSREQUEST']._serialized_end=1277
-  _globals['_STATUSRESPONSE']._serialized_start=1280
-  _globals['_STATUSRESPONSE']._serialized_end=1531
-  _globals['_MEMBERSTATUS']._serialized_start=1534
-  _globals['_MEMBERSTATUS']._serialized_end=1750
-  _globals['_ADMIN']._serialized_start=1753
-  _globals['_ADMIN']._serialized_end=2455
+  _globals['_CHECKPOINTFILE']._serialized_end=910
+  _globals['_USAGEREQUEST']._serialized_start=912
+  _globals['_USAGEREQUEST']._serialized_end=941
+  _globals['_USAGERESPONSE']._serialized_start=943
+  _globals['_USAGERESPONSE']._serialized_end=1006
+  _globals['_OWNERUSAGE']._serialized_start=1008
+  _globals['_OWNERUSAGE']._serialized_end=1074
+  _globals['_DIAGNOSEREQUEST']._serialized_start=1076
+  _globals['_DIAGNOSEREQUEST']._serialized_end=1093
+  _globals['_DIAGNOSERESPONSE']._serialized_start=1096
+  _globals['_DIAGNOSERESPONSE']._serialized_end=1224
+  _globals['_DIAGNOSERESPONSE_FILESENTRY']._serialized_start=1180
+  _globals['_DIAGNOSERESPONSE_FILESENTRY']._serialized_end=1224
+  _globals['_STATUSREQUEST']._serialized_start=1226
+  _globals['_STATUSREQUEST']._serialized_end=1293
+  _globals['_STATUSRESPONSE']._serialized_start=1296
+  _globals['_STATUSRESPONSE']._serialized_end=1547
+  _globals['_MEMBERSTATUS']._serialized_start=1550
+  _globals['_MEMBERSTATUS']._serialized_end=1766
+  _globals['_ADMIN']._serialized_start=1769
+  _globals['_ADMIN']._serialized_end=2471
 # @@protoc_insertion_point(module_scope)

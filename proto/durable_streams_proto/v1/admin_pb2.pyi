@@ -283,13 +283,18 @@ class CheckpointFile(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     CONTENT_ID_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
     path: _builtins.str
-    """Relative to the data directory."""
+    """Relative to the data directory, or `objects/NAME` for an object in the cluster's bucket."""
     size: _builtins.int
     """In bytes."""
     content_id: _builtins.str
     """Works like an ETag: within one data directory, files with the same path, size and content_id always have the same
     content. Empty if the content can change.
+    """
+    sha256: _builtins.bytes
+    """The SHA-256 of the content, if the node knows it. The client need not request content that it already has, and must
+    reject content that does not match.
     """
     def __init__(
         self,
@@ -297,10 +302,11 @@ class CheckpointFile(_message.Message):
         path: _builtins.str = ...,
         size: _builtins.int = ...,
         content_id: _builtins.str = ...,
+        sha256: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_id", b"content_id", "path", b"path", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_id", b"content_id", "path", b"path", "sha256", b"sha256", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

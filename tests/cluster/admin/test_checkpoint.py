@@ -1,6 +1,7 @@
 """Checkpoints for backups: one at a time, always cleaned up, and never fatal to the node."""
 
 import asyncio
+import hashlib
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,10 +12,15 @@ import pytest
 from durable_streams_cluster.admin import checkpoint as module
 from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.errors import Overloaded, Unavailable
+from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.storage import codecs, keys
+from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
+from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
+from durable_streams_cluster.storage.object_store import ObjectStoreBucket
+from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
 from tests.compat.content import append, create, serve_directory
@@ -23,11 +29,13 @@ STORED_IDENTITY = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
 
 
 @asynccontextmanager
-async def checkpoint_service(directory: Path) -> AsyncIterator[tuple[CheckpointService, LocalStreamService]]:
+async def checkpoint_service(
+    directory: Path, bucket: Bucket | None = None
+) -> AsyncIterator[tuple[CheckpointService, LocalStreamService]]:
     async with serve_directory(directory) as (streams, driver):
         IdentityFile(directory).write(STORED_IDENTITY)
         await streams.submit(create("s", body=b"x" * 100_000))
-        yield CheckpointService(directory, driver._ready_loop._kv, driver, STORED_IDENTITY), streams  # type: ignore[arg-type]
+        yield CheckpointService(directory, driver._ready_loop._kv, driver, STORED_IDENTITY, bucket), streams  # type: ignore[arg-type]
 
 
 class FakeClient:
@@ -107,6 +115,57 @@ async def test_cleans_up_after_cancellation_at_any_point(tmp_path: Path) -> None
         client = FakeClient()
         client.can_request.set()
         await checkpoints.serve(client.read, client.send)
+
+
+def put_rows(checkpoints: CheckpointService, *rows: ObjectRow) -> None:
+    batch, epoch = WriteBatch(), checkpoints._driver.group.view.epoch
+    for row in rows:
+        batch.put(ColumnFamily.DATA, keys.object_row(epoch, row.number), codecs.encode_object_row(row))
+    checkpoints._kv.write(batch)
+
+
+async def test_lists_objects_that_are_live_in_the_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with checkpoint_service(tmp_path) as (checkpoints, _):
+        put_rows(
+            checkpoints,
+            ObjectRow(1, "p", "retired", 1, is_used=True, retired_ms=0),
+            ObjectRow(2, "p", "live", 2, is_used=True, sha256=b"digest"),
+            ObjectRow(3, "p", "uploading", 3),
+        )
+        copy_store = checkpoints._copy_store
+
+        def copy_store_and_retire() -> object:
+            result = copy_store()
+            put_rows(checkpoints, ObjectRow(2, "p", "live", 2, is_used=True, retired_ms=1))
+            return result
+
+        monkeypatch.setattr(checkpoints, "_copy_store", copy_store_and_retire)
+        client = FakeClient()
+        client.can_request.set()
+        await checkpoints.serve(client.read, client.send)
+    files = [file for file in client.responses[0].manifest.files if file.path.startswith("objects/")]
+    assert [(file.path, file.size, file.sha256) for file in files] == [("objects/live", 2, b"digest")]
+
+
+@pytest.mark.parametrize("stored_bytes", [None, 4, 9, 10])
+async def test_sends_object_only_if_it_is_complete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stored_bytes: int | None
+) -> None:
+    monkeypatch.setattr(module, "OBJECT_READ_BYTES", 4)
+    monkeypatch.setattr(module, "CHUNK_BYTES", 3)
+    content, bucket = b"0123456789", ObjectStoreBucket(str(tmp_path))
+    if stored_bytes is not None:
+        await bucket.put("p/a", content[:stored_bytes])
+    async with checkpoint_service(tmp_path / "data", bucket) as (checkpoints, _):
+        put_rows(checkpoints, ObjectRow(1, "p", "a", 10, is_used=True, sha256=hashlib.sha256(content).digest()))
+        client = FakeClient(0)
+        client.can_request.set()
+        if stored_bytes == len(content):
+            await checkpoints.serve(client.read, client.send)
+            assert [response.chunk for response in client.responses[1:]] == [b"012", b"3", b"456", b"7", b"89"]
+        else:
+            with pytest.raises(DataLoss, match="p/a is missing from the bucket, or shorter than 10 bytes"):
+                await checkpoints.serve(client.read, client.send)
 
 
 def test_content_id_distinguishes_blob_files_with_same_name_size_and_last_value(tmp_path: Path) -> None:

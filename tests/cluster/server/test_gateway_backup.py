@@ -2,16 +2,21 @@
 
 import asyncio
 import contextlib
+import itertools
+import shutil
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
 
+import httpx
 import jwt
 import pytest
 
+from durable_streams_client import Client
 from durable_streams_client.admin.backup.operations import create_backup, verify_backups
 from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_client.admin.client import Admin
+from durable_streams_client.cli import main as cli
 from durable_streams_client.errors import AdminError
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.common.clock import SystemClock
@@ -21,11 +26,14 @@ from durable_streams_cluster.gateway.topology import TopologyWatcher
 from durable_streams_cluster.server.gateway import Gateway
 from durable_streams_cluster.server.node import open_node
 from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
+from durable_streams_proto.slots import SlotMap
 from tests.cluster.http_server.harness import wait_until
 from tests.cluster.server.access_harness import GATEWAY_TOKEN, ISSUER_SECRET, TIMEOUT_S, auth_file
-from tests.support.server_process import LOOPBACK, free_ports
+from tests.support.server_process import LOOPBACK, Server, free_ports, running
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +47,7 @@ def security_of(path: Path | None) -> Security:
 
 @contextlib.asynccontextmanager
 async def running_gateway(
-    directory: Path, shard_count: int, *, is_gateway_secured: bool = True
+    directory: Path, shard_count: int, *, is_gateway_secured: bool = True, **settings: str
 ) -> AsyncIterator[tuple[str, TopologyWatcher]]:
     """Run one node per shard and a gateway that targets shard 0. Yield the gateway's gRPC address and topology."""
     path, peers = directory / "auth.toml", [f"{LOOPBACK}:{port}" for port in free_ports(shard_count)]
@@ -50,7 +58,8 @@ async def running_gateway(
             flags = {**LISTENERS, "peer": peer, "data-dir": str(directory / str(shard)), "auth-file": str(path)}
             if shard_count > 1:
                 flags |= {"shards": str(shard_count), "shard": str(shard), "directory": peers[0]}
-            node = await open_node(Config.load(flags, {}, None), security_of(path), Metrics())
+            environ = {f"DURABLE_STREAMS_{name.upper()}": text for name, text in settings.items()}
+            node = await open_node(Config.load(flags, environ, None), security_of(path), Metrics())
             stack.push_async_callback(node.stop)
             await asyncio.wait_for(node.start(ready.append), TIMEOUT_S)
         target = str(ready[0].grpc)
@@ -81,12 +90,52 @@ async def test_backs_up_every_shard(tmp_path: Path, shard_count: int) -> None:
 
 
 @pytest.mark.nightly(part="sharding")
+@pytest.mark.loop("asyncio", timeout_s=120)
+async def test_restores_objects_of_each_shard_under_its_own_prefix(tmp_path: Path) -> None:
+    bucket, repository, slots = tmp_path / "bucket", FileRepository(tmp_path / "repository"), SlotMap.even(2)
+    paths = [next(f"s{n}" for n in itertools.count() if slots.shard_of(f"s{n}") == shard) for shard in range(2)]
+    bucket.mkdir()
+    async with running_gateway(tmp_path, 2, bucket=str(bucket), pack_after="1s") as (gateway, _):
+        async with Client(gateway, token=GATEWAY_TOKEN) as client:
+            for path in paths:
+                stream = client.stream(path, content_type="text/plain")
+                await stream.create()
+                await stream.append(path * 200_000)
+        while True:  # Repeat the backup until both shards have offloaded their stream.
+            async with Admin([gateway], TIMEOUT_S, ADMIN_TOKEN).checkpoints() as source:
+                if all(shard.manifest.files[0].path.startswith("objects/") for shard in source.shards):
+                    await create_backup(source.cluster, source.shards, repository, datetime.now(UTC), lambda *_: None)
+                    break
+    shutil.rmtree(bucket)
+    bucket.mkdir()
+    restored = Server(tmp_path / "restored", ["--shards", "2"], bucket=str(bucket))
+    command = ["admin", "restore", str(tmp_path / "repository"), str(restored.folder / "data"), "--bucket", str(bucket)]
+    assert await asyncio.to_thread(cli.main, command) == 0
+    assert len(list(bucket.glob("objects-*"))) == 2
+    with running(restored):
+        async with httpx.AsyncClient() as http:
+            for path in paths:
+                assert (await http.get(restored.stream(path), params={"offset": "-1"})).text == path * 200_000
+
+
+@pytest.mark.nightly(part="sharding")
 async def test_purges_every_shard(tmp_path: Path) -> None:
     async with running_gateway(tmp_path, 2) as (gateway, _):
         with pytest.raises(AdminError, match="pass an admin token"):
             await Admin([gateway], TIMEOUT_S).purge()
         assert await Admin([gateway], TIMEOUT_S, ADMIN_TOKEN).purge() == ["n1 (shard 0)", "n1 (shard 1)"]
     assert all((tmp_path / shard / "erased").exists() for shard in "01")
+
+
+@pytest.mark.nightly(part="e2e")
+async def test_relays_manifest_with_800_000_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    row = ObjectRow(1, "prefix", f"{1:012}-{1:016x}", 1 << 24, is_used=True, sha256=bytes(32))
+    monkeypatch.setattr(StreamReader, "object_rows", lambda *_: itertools.repeat(row, 800_000))
+    async with (
+        running_gateway(tmp_path, 1) as (gateway, _),
+        Admin([gateway], TIMEOUT_S, ADMIN_TOKEN).checkpoints() as source,
+    ):
+        assert len(source.shards[0].manifest.files) > 800_000
 
 
 async def test_gateway_without_authentication_does_not_lend_its_token(tmp_path: Path) -> None:

@@ -232,7 +232,7 @@ def test_restore_rejects_other_shard_count_or_number(
     assert "has no shard 2" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("step", ["_recover_staged", "_move_into_place"])
+@pytest.mark.parametrize("step", ["inspect_data_dir", "_move_into_place"])
 def test_restore_resumes_after_interruption_between_shards(
     backups: Backups, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:

@@ -22,7 +22,7 @@ from durable_streams_client.admin.backup.manifest import (
     parse_manifest,
 )
 from durable_streams_client.admin.backup.repository import CHUNK_BYTES, ObjectReader, Repository
-from durable_streams_client.errors import RepositoryError
+from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
 BACKUPS, FILES, RUNNING, PRUNE, RESTORE = "backups", "files", "running", "prune", "restore"
@@ -182,7 +182,7 @@ async def create_backup(
 
     Raises:
         RepositoryError: The repository cannot be written, or a file was deleted from it during the backup.
-        AdminError: A node aborted the transfer.
+        AdminError: A node aborted the transfer, or an object in the cluster's bucket is corrupt.
     """
     previous = (await asyncio.to_thread(list_backups, repository)).backups
     stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))
@@ -226,7 +226,7 @@ def _find_stored_files(
 ) -> dict[int, str]:
     """Return the SHA-256 of each file of a checkpoint that the repository already has, by the file's index."""
     known = index_immutable_files(previous, str(source.instance_id))
-    hashes = (known.get((file.path, file.size, file.content_id)) for file in source.files)
+    hashes = (file.sha256.hex() or known.get((file.path, file.size, file.content_id)) for file in source.files)
     return {index: sha256 for index, sha256 in enumerate(hashes) if sha256 is not None and sha256 in stored_hashes}
 
 
@@ -270,6 +270,11 @@ class _Uploader:
                 remaining_bytes -= len(chunk)
                 digest.update(chunk)
                 spool.write(chunk)
+            if file.sha256 and file.sha256 != digest.digest():
+                raise AdminError(
+                    f"{file.path} is corrupt in the cluster's bucket: checksum mismatch. Next step: replace the object "
+                    "with an intact copy, such as an earlier version, and run the backup again"
+                )
             name = digest.hexdigest()
             if name not in self.stored_hashes:
                 # Add the name first. Shards have identical files, and two writes of one object would collide.

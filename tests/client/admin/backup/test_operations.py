@@ -69,6 +69,32 @@ def read_backup(repository: FileRepository, backup: Manifest) -> dict[str, bytes
     return contents
 
 
+def with_checksums(checkpoint: FakeCheckpoint) -> FakeCheckpoint:
+    """List each file as a node lists an object in its bucket."""
+    for file, content in zip(checkpoint.manifest.files, checkpoint.contents, strict=True):
+        file.sha256 = hashlib.sha256(content).digest()
+    return checkpoint
+
+
+def test_reuses_objects_of_any_node_and_of_a_failed_backup(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+    failing = with_checksums(FakeCheckpoint(instance_id=1, old=b"old", new=b"new"))
+    failing.chunks_until_failure = 1
+    with pytest.raises(AdminError):
+        back_up(failing, repository)
+    other_node = with_checksums(FakeCheckpoint(instance_id=2, old=b"old", new=b"new"))
+    assert read_backup(repository, back_up(other_node, repository)) == {"old": b"old", "new": b"new"}
+    assert other_node.requested == ["new"]
+
+
+def test_does_not_store_object_that_fails_its_checksum(tmp_path: Path) -> None:
+    repository, checkpoint = FileRepository(tmp_path), with_checksums(FakeCheckpoint(first=b"intact"))
+    checkpoint.contents[0] = b"broken"
+    with pytest.raises(AdminError, match="first is corrupt in the cluster's bucket"):
+        back_up(checkpoint, repository)
+    assert repository.list_names("files") == repository.list_names("backups") == []
+
+
 def test_reuses_stored_immutable_files(tmp_path: Path) -> None:
     repository, progress = FileRepository(tmp_path), list[tuple[int, int]]()
     first = FakeCheckpoint(a_sst=b"unchanging", CURRENT=b"one", empty=b"")
