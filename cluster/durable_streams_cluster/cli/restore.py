@@ -84,7 +84,7 @@ def configure_verify(parser: CommandParser) -> None:
 
 
 def _add_bucket_option(parser: CommandParser, role: str) -> None:
-    parser.add_argument("--bucket", metavar="URL", type=parse_bucket, help=f"{role} (default: $DURABLE_STREAMS_BUCKET)")
+    parser.add_argument("--bucket", metavar="URL", type=parse_bucket, help=f"{role} (default: DURABLE_STREAMS_BUCKET)")
 
 
 def _run(
