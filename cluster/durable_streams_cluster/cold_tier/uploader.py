@@ -61,6 +61,8 @@ class Uploader:
         self._pending = _PendingObject()
         self._upload_started_s: float | None = None
         self.uploaded_bytes = 0
+        self.is_failing = False
+        """Whether an attempt of the running upload has failed."""
 
     @property
     def upload_age_s(self) -> float:
@@ -192,6 +194,7 @@ class Uploader:
                     stored = await self._bucket.get(row.path, 0, row.size) if extents else b""
                     await self._pacer.run(_verify(row, stored, extents))
                 except Unavailable as error:
+                    self.is_failing = True
                     self._group.supervisor.report("bucket-upload", error)
                 else:
                     self.uploaded_bytes += row.size
@@ -200,7 +203,7 @@ class Uploader:
                 delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
                 self._check_newest(row)
         finally:
-            self._upload_started_s = None
+            self._upload_started_s, self.is_failing = None, False
 
 
 def is_object_path(path: str) -> bool:
