@@ -20,6 +20,7 @@ from durable_streams_cluster.storage.bucket import Bucket, BucketRefused, check_
 from durable_streams_cluster.streams.objects import BucketState
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Task
+from durable_streams_proto.v1.peer_pb2 import BucketStatus
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +53,7 @@ class ColdTier:
     ) -> None:
         assert config.bucket is not None
         self._group = group
+        self._url = config.bucket
         self._bucket = bucket
         self._reader = reader
         pacer = self._pacer = Pacer(group.metrics)
@@ -90,6 +92,19 @@ class ColdTier:
             await asyncio.sleep(INTERVAL_S)
             if not self._group.is_leader:
                 self.uploader.discard()
+
+    def status(self) -> BucketStatus:
+        """Return the shard's use of the bucket, and this node's problems with it."""
+        state = self._group.view.bucket_state()
+        return BucketStatus(
+            url=self._url,
+            prefix=state.claim.prefix,
+            live_objects=state.live_objects,
+            live_bytes=state.live_bytes,
+            inherited_objects=state.inherited_objects,
+            upload_failing=self.uploader.is_failing,
+            lost_blocks=self._reader.lost_count,
+        )
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the cold tier's metric families."""

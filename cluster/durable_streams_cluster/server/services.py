@@ -295,6 +295,7 @@ class NodeServices(Generic[F]):
             rpc=endpoint.rpc if endpoint is not None else None,
             relocation=peering.joined.relocation if peering is not None else None,
             eraser=eraser,
+            bucket=self.cold_tier.status if self.cold_tier is not None else None,
         )
         checkpoints = None
         self.membership: MembershipManager | None = None
