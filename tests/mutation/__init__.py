@@ -2,7 +2,7 @@
 
 See ``docs/testing/planted-bugs.md``.
 
-* ``cluster/*.patch`` and ``node/*.patch`` are the bugs.
+* ``*/*.patch`` are the bugs, in one directory for each subsystem.
 * ``detectors.toml`` records the seed or test that catches each bug.
 * ``bugs`` loads and applies the patches.
 * ``detect`` runs detectors and searches for new ones.

@@ -13,18 +13,24 @@ from typing import Final, NamedTuple
 
 from tests.mutation.bugs import PATCHES, POWER_LOSS, SOURCE_ROOTS, Detector, plant
 from tests.robustness.power_loss.runner import run_power_loss
-from tests.simulation.knobs import FIRST_PACKING_SEED
+from tests.simulation.knobs import FIRST_BUCKET_SEED, FIRST_PACKING_SEED, is_bucket_seed
 from tests.simulation.runner import FIRST_SHARDED_SEED
 from tests.support.server_process import ROOT
 
 SEARCHED_TESTS: Final = {
     "cluster": ("raft", "replica", "driver", "membership"),
+    "cold_tier": ("cold_tier", "streams", "service"),
     "node": ("storage", "driver", "replica"),
     "packing": ("streams", "storage"),
     "sharding": ("streams", "routing", "features/subscriptions"),
 }
 """For each directory of patches, the directories of ``tests/cluster`` to search for a failing test."""
-FIRST_SEEDS: Final = {"cluster": 0, "packing": FIRST_PACKING_SEED, "sharding": FIRST_SHARDED_SEED}
+FIRST_SEEDS: Final = {
+    "cluster": 0,
+    "cold_tier": FIRST_BUCKET_SEED,
+    "packing": FIRST_PACKING_SEED,
+    "sharding": FIRST_SHARDED_SEED,
+}
 """For the directories of patches that the simulation can catch, the first seed of a search."""
 TEST_TIMEOUT_S: Final = 60
 """Time limit for one test. A test that exceeds it counts as failed."""
@@ -63,7 +69,8 @@ def _run_detectors(sources: Path, kind: str, recorded: Detector | None, limit: i
     elif recorded is not None:
         yield _run_tests(sources, recorded)
     if (first := FIRST_SEEDS.get(kind)) is not None:
-        yield from (_run_seed(sources, seed) for seed in range(first, first + limit) if seed != recorded)
+        seeds = (seed for seed in range(first, first + limit) if kind != "cold_tier" or is_bucket_seed(seed))
+        yield from (_run_seed(sources, seed) for seed in seeds if seed != recorded)
     yield _run_tests(
         sources, "-m", "not (integration or nightly)", *(f"tests/cluster/{d}" for d in SEARCHED_TESTS[kind])
     )

@@ -30,7 +30,8 @@ must converge.
 writer lease expires exactly once if its writer dies, and never while it is renewed.
 
 From seed 40 on, two thirds of the seeds pack all streams within seconds. ``packing_workload`` then also races packing
-against trims, forks, deletions and recreation.
+against trims, forks, deletions and recreation. From seed 100 on, half of those seeds move the data to a faulty bucket
+instead (see ``cold_tier``).
 
 ``access`` enables authentication in two thirds of the seeds, and admits each client's request with the node's own
 checks. ``rejected_workload`` checks that nodes refuse appends without permission or with invalid events.

@@ -28,13 +28,14 @@ class ColdReplica(Replica):
 
     def __init__(self, kv: Kv) -> None:
         super().__init__(kv)
-        self.run(c.ClaimPrefix(PrefixClaim(), CLAIM), self.next_object())
+        self.run(c.ClaimPrefix(PrefixClaim(), CLAIM))
+        self.run(self.next_object())
 
     def run(self, *commands: c.Command) -> None:
         self.apply((command, STAMP) for command in commands)
 
     def next_object(self) -> c.AddObject:
-        return c.AddObject(ObjectRow(max(1, self.view.bucket_state().last_object) + 1, "p", "name", 100), ())
+        return c.AddObject(ObjectRow(self.view.bucket_state().last_object + 1, "p", "name", 100), ())
 
     def build_offload(self, block_id: BlockId, block: blocks.Block) -> c.Offload:
         key, (_, cluster_ms, wall_ms) = b"%d" % len(self.view.cold_blocks), block.timing

@@ -39,7 +39,9 @@ class ColdObserver:
         self._store, self._is_copy = store, is_copy
         self._world = store.world
         self._kv, self._applied = MemoryKv(), 0
-        self._prefix = ""
+        self._prefix, self._last_object = "", 0
+        self._block_keys: set[bytes] = set()
+        """The encryption keys of all blocks to which an extent has ever referred."""
         self._retired_ms: dict[str, int] = {}
         """The cluster time at which each object was retired, by path."""
         self._purges: dict[int, dict[StreamRef, StreamMeta]] = {}
@@ -57,14 +59,13 @@ class ColdObserver:
         if applied <= self._applied:
             return
         self._kv, self._applied = _UncorruptedKv(kv), applied
+        view = StreamReader(self._kv)
+        for op in puts:
+            if _is_extent_key(op.key) and (value := self._kv.get(ColumnFamily.DATA, op.key)) and not self._is_copy:
+                self._world.violations += self._check_stored_extent(view, decode_cold_extent(value))
         if any(op.key[:1] in (_ROW_TAG, _BUCKET_STATE_TAG) for op in puts):
+            self._last_object = view.bucket_state().last_object
             self.check_state()
-        elif not self._is_copy:
-            view = StreamReader(self._kv)
-            for op in puts:
-                if _is_extent_key(op.key) and (value := self._kv.get(ColumnFamily.DATA, op.key)) is not None:
-                    extent = decode_cold_extent(value)
-                    self._world.violations += self._check_extent(extent, view.object_row(extent.object_number))
 
     def prepare_purge(self) -> int:
         """Record which bytes are deleted now, and return the number of the purge that must erase them."""
@@ -135,6 +136,12 @@ class ColdObserver:
                         yield f"a block of {meta.path} holds bytes that were deleted before a completed purge"
             if position < meta.cold_upto and _count_stored(meta, position, meta.cold_upto):
                 yield f"{meta.path} has no extent from {position} to {meta.cold_upto}"
+
+    def _check_stored_extent(self, view: StreamReader, extent: ColdExtent) -> Iterator[str]:
+        if extent.key not in self._block_keys and extent.object_number < self._last_object:
+            yield f"the object {extent.object_number} gained a reference, but the newest is {self._last_object}"
+        self._block_keys.add(extent.key)
+        yield from self._check_extent(extent, view.object_row(extent.object_number))
 
     def _check_extent(self, extent: ColdExtent, row: ObjectRow | None) -> Iterator[str]:
         if row is None or not row.is_live:
