@@ -39,6 +39,7 @@ log = logging.getLogger(__name__)
 
 SUPPORTED_SETTINGS = (
     *("node", "auth-file", "allow-unauthenticated", "cors-origins", "console", "traces"),
+    *("bucket", "pack-after", "erase-within"),
     *(setting.key for setting in Config.settings().values() if setting.group == "limits"),
 )
 """The settings that an embedded node accepts. The others configure listeners, a cluster or a process."""
@@ -82,7 +83,8 @@ class EmbeddedNode:
                 ``node`` (the node name), ``auth_file`` (if the application does not authenticate requests itself),
                 ``allow_unauthenticated`` (for a ``grpc`` address that other machines can reach), ``cors_origins`` (the
                 only websites that may call the mounted application, also with credentials), ``console`` (False to
-                omit the web console) and ``traces`` (to record writes as child spans of the application's spans).
+                omit the web console), ``traces`` (to record writes as child spans of the application's spans), and
+                ``bucket``, ``pack_after`` and ``erase_within``.
 
         Raises:
             ConfigError: A setting is unknown or invalid.

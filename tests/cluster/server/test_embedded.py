@@ -404,3 +404,20 @@ async def test_optional_grpc_listener_serves_sdk_health_and_admin() -> None:
             node.drain()
             assert (await watch.read()).status == HealthCheckResponse.NOT_SERVING
     assert node.target is None
+
+
+@pytest.mark.slow
+async def test_moves_history_to_bucket_and_reads_it_after_restart(tmp_path: Path) -> None:
+    bucket, body = tmp_path / "bucket", b"token " * 1_000
+    bucket.mkdir()
+    settings = {"bucket": str(bucket), "pack_after": "1ms"}
+    async with EmbeddedNode(tmp_path / "data", **settings) as node, node.client() as client, asyncio.timeout(30):
+        await client.stream("chat", content_type="text/plain").create()
+        await client.stream("chat", content_type="text/plain").append(body)
+        while not node._run._services.driver.group.view.bucket_state().live_objects:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    with pytest.raises(ConfigError, match="bucket: is not set"):
+        async with EmbeddedNode(tmp_path / "data"):
+            pass
+    async with EmbeddedNode(tmp_path / "data", **settings) as node, node.client() as client:
+        assert (await client.stream("chat").read()).data == body
