@@ -13,6 +13,7 @@ from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.service.background import INTERVAL_S
 from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.packer import Pacer, StreamSelector
@@ -56,7 +57,8 @@ class ColdTier:
         self._url = config.bucket
         self._bucket = bucket
         self._reader = reader
-        pacer = self._pacer = Pacer(group.metrics)
+        # On a low disk, appends depend on the space that uploads free. Mere reads must not slow those down.
+        pacer = self._pacer = Pacer(group.metrics, is_urgent=lambda: group.disk_pressure > DiskPressure.NORMAL)
         owner = self._owner = PrefixOwner(group, bucket, config.bucket, cluster, placement, rng)
         object_bytes = min(MAX_OBJECT_BYTES, config.limits.memory_budget // OBJECT_BUDGET_DIVISOR)
         uploader = self.uploader = Uploader(group, bucket, owner, pacer, rng, object_bytes)

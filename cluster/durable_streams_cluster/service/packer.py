@@ -7,7 +7,7 @@ an election.
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Collection, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from functools import partial
 from itertools import islice, takewhile
 from typing import TypeVar, cast
@@ -50,8 +50,10 @@ class Pacer:
         work_s: The total time of the work so far.
     """
 
-    def __init__(self, metrics: Metrics) -> None:
+    def __init__(self, metrics: Metrics, is_urgent: Callable[[], bool] = lambda: False) -> None:
+        """Create the pacer. While ``is_urgent`` returns True, the work runs at full speed even under traffic."""
         self._metrics = metrics
+        self._is_urgent = is_urgent
         self._read_bytes = metrics.read_bytes
         self._busy_until_s = self._resume_at_s = self._yield_at_s = self._now_s()
         self.has_new_writes = False
@@ -78,7 +80,7 @@ class Pacer:
         if self.has_new_writes or self._read_bytes != self._metrics.read_bytes:
             self.has_new_writes, self._read_bytes = False, self._metrics.read_bytes
             self._busy_until_s = now_s + QUIET_S
-        if now_s < self._busy_until_s:
+        if now_s < self._busy_until_s and not self._is_urgent():
             self._resume_at_s = max(self._resume_at_s, now_s - MAX_CREDIT_S) + work_s / BUSY_SHARE
             should_yield = self._resume_at_s > now_s
         else:

@@ -10,6 +10,7 @@ from durable_streams_cluster.cold_tier import uploader
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
+from durable_streams_cluster.service import packer
 from durable_streams_cluster.service.scan import OperationAborted
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams import offloading
@@ -54,6 +55,21 @@ async def test_uploads_at_once_if_disk_is_full(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(GroupHandle, "disk_pressure", DiskPressure.HIGH)
     await node.collect()
     assert node.meta("chat").cold_upto == 10 * len(BODY)
+
+
+@pytest.mark.parametrize(("pressure", "is_paced"), [(DiskPressure.NORMAL, True), (DiskPressure.MODERATE, False)])
+async def test_yields_to_clients_unless_disk_is_low(
+    monkeypatch: pytest.MonkeyPatch, pressure: DiskPressure, is_paced: bool
+) -> None:
+    monkeypatch.setattr(packer, "QUIET_S", 3600)  # The node counts as busy after the first write.
+    monkeypatch.setattr(uploader, "APPLY_S", 10)
+    node, loop = await start_cold_node(), asyncio.get_running_loop()
+    await node.write("chat")
+    monkeypatch.setattr(GroupHandle, "disk_pressure", pressure)
+    started_s = loop.time()
+    await node.offload()
+    assert len(node.extents("chat")) == 1
+    assert (loop.time() - started_s > AGE_S + 100) == is_paced
 
 
 async def test_keeps_recent_small_and_internal_streams_local() -> None:
