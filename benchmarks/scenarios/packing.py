@@ -150,7 +150,7 @@ def wait_for_compactions(server: Server) -> None:
 
 
 @contextlib.contextmanager
-def running_copy(server: Server, pack_after: str) -> Iterator[Server]:
+def running_copy(server: Server, pack_after: str, **settings: str) -> Iterator[Server]:
     """Run a node on a temporary copy of a stopped node's data. Table files are immutable, so they are shared."""
 
     def copy_file(source: str, target: str) -> None:
@@ -160,7 +160,7 @@ def running_copy(server: Server, pack_after: str) -> Iterator[Server]:
             shutil.copy(source, target)
 
     with tempfile.TemporaryDirectory(dir=server.folder) as folder:
-        copy = Server(Path(folder), pack_after=pack_after)
+        copy = Server(Path(folder), pack_after=pack_after, **settings)
         copy.ports = server.ports
         ignore = shutil.ignore_patterns("ballast")
         shutil.copytree(server.folder / "data", copy.folder / "data", copy_function=copy_file, ignore=ignore)
