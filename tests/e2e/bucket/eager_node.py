@@ -1,17 +1,37 @@
-"""A node entry point that offloads even one byte within milliseconds, and downloads a block for every read.
+"""A node entry point that offloads even one byte, and downloads a block again for every read.
 
-Usage: ``python -m tests.e2e.bucket.eager_node INTERVAL_S serve ...``. INTERVAL_S is the time between the rounds of the
-leader's tasks. The values are patched because the server has no settings for them.
+Usage: ``python -m tests.e2e.bucket.eager_node INTERVAL_S ROUNDS serve ...``
+
+INTERVAL_S is the time between the rounds of the leader's tasks. Each read, fork and trim first waits until ROUNDS
+rounds of the offloader have ended, so that even the data of the previous request is in the bucket. Only a leader runs
+rounds, so ROUNDS must be 0 on a node with peers. The values are patched because the server has no settings for them.
 """
 
+import asyncio
 import sys
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
 
 from durable_streams_client.cli.main import main
+from durable_streams_cluster.cold_tier import tier
+from durable_streams_cluster.cold_tier.offloader import Offloader
 from durable_streams_cluster.service import background, local
 from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.streams import packing
 from durable_streams_cluster.streams.objects import ColdExtent
+
+T = TypeVar("T")
+
+
+class SignallingOffloader(Offloader):
+    """An offloader that wakes the waiting operations after each round."""
+
+    round_ended = asyncio.Event()
+
+    async def run_round(self) -> None:
+        await super().run_round()
+        self.round_ended.set()
+        self.round_ended.clear()
 
 
 class EvictingReader(ColdReader):
@@ -23,8 +43,22 @@ class EvictingReader(ColdReader):
         self._max_bytes = max_bytes
 
 
+def await_rounds_before(method: Callable[..., Awaitable[T]], rounds: int) -> Callable[..., Awaitable[T]]:
+    """Return a version of a method that first waits for the end of ``rounds`` rounds of the offloader."""
+
+    async def call(*args: object, **kwargs: object) -> T:
+        for _ in range(rounds):
+            await SignallingOffloader.round_ended.wait()
+        return await method(*args, **kwargs)
+
+    return call
+
+
 if __name__ == "__main__":
     background.INTERVAL_S, packing.MIN_PACK_BYTES = float(sys.argv[1]), 1
-    assert local.ColdReader is ColdReader, "service.local no longer imports the cold reader"
-    local.ColdReader = EvictingReader
-    sys.exit(main(sys.argv[2:]))
+    if awaited_rounds := int(sys.argv[2]):
+        local.LocalStreamService.read = await_rounds_before(local.LocalStreamService.read, awaited_rounds)
+        EvictingReader.run = await_rounds_before(EvictingReader.run, awaited_rounds)
+    assert (local.ColdReader, tier.Offloader) == (ColdReader, Offloader), "the patched classes have moved"
+    local.ColdReader, tier.Offloader = EvictingReader, SignallingOffloader
+    sys.exit(main(sys.argv[3:]))

@@ -17,11 +17,11 @@ FAST_SWEEPS = {"pack_after": "1s", "erase_within": "8s"}
 """Settings with which the leader sweeps about once per second, and deletes a retired object after two seconds."""
 
 
-def create_eager_node(folder: Path, name: str, interval_s: float, **settings: str) -> Node:
+def create_eager_node(folder: Path, name: str, interval_s: float, awaited_rounds: int, **settings: str) -> Node:
     """Return a node that runs ``eager_node``."""
     node = Node(folder / name, name)
     node.settings = settings
-    node.module = ("tests.e2e.bucket.eager_node", str(interval_s))
+    node.module = ("tests.e2e.bucket.eager_node", str(interval_s), str(awaited_rounds))
     node.extra_env = {"PYTHONPATH": f"{node.environment()['PYTHONPATH']}:{ROOT}"}
     return node
 

@@ -35,6 +35,7 @@ def test_suite_passes_with_smallest_pack_after(tmp_path: Path, bucket: str, repo
 def test_suite_passes_when_every_append_is_offloaded(
     tmp_path: Path, bucket: str, report: Callable[[str], None]
 ) -> None:
-    uploads, downloads = run_suite(create_eager_node(tmp_path, "n1", 0.002, bucket=bucket, **SETTINGS), report)
+    node = create_eager_node(tmp_path, "n1", interval_s=0.004, awaited_rounds=2, bucket=bucket, **SETTINGS)
+    uploads, downloads = run_suite(node, report)
     assert uploads >= 200
     assert downloads >= 200

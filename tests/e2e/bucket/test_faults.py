@@ -10,7 +10,6 @@ import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import NamedTuple, get_args
@@ -20,7 +19,7 @@ import pytest
 
 from durable_streams_client import tokens
 from durable_streams_proto.slots import SlotMap
-from tests.e2e.bucket.harness import BINARY, count_requests, create_eager_node
+from tests.e2e.bucket.harness import BINARY, count_uploaded_bytes, create_eager_node
 from tests.e2e.bucket.proxy import Fault, FaultyProxy
 from tests.e2e.bucket.workload import Workload
 from tests.e2e.three_nodes import NODE_NAMES
@@ -56,7 +55,10 @@ def deployment(tmp_path: Path, bucket: str, proxy: FaultyProxy) -> Iterator[Depl
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
     settings = {"bucket": bucket, "pack_after": "1s", "erase_within": "20s", "auth_file": str(auth_file)}
     names = [f"{name}/s{shard}" for name in NODE_NAMES for shard in range(SHARDS)]
-    cluster = Cluster([create_eager_node(tmp_path, name, 0.5, **settings) for name in names], time.monotonic)
+    cluster = Cluster(
+        [create_eager_node(tmp_path, name, interval_s=0.5, awaited_rounds=0, **settings) for name in names],
+        time.monotonic,
+    )
     targets = [f"{LOOPBACK}:{node.ports['grpc']}" for node in cluster.nodes]
     try:
         asyncio.run(cluster.start())
@@ -91,15 +93,12 @@ def test_outage_affects_only_cold_reads(deployment: Deployment, proxy: FaultyPro
 
 
 def wait_until_cold(client: httpx.Client, members: Sequence[Node], path: str) -> None:
-    """Wait until every member of a stream's shard must download a block to read the stream."""
-
-    def needs_download(node: Node) -> bool:
-        puts, gets = count_requests(node, "put"), count_requests(node, "get")
-        client.get(node.url + path).raise_for_status()
-        return count_requests(node, "get") > gets and count_requests(node, "put") == puts
-
-    for node in members:
-        wait_until(partial(needs_download, node), f"{path} was not offloaded")
+    """Wait until the only append of a shard's only stream is no longer local. A read would fill the page cache."""
+    wait_until(lambda: count_uploaded_bytes(members) > 0, f"{path} was not uploaded")
+    # The leader starts an upload only after it has applied the extents of the previous object.
+    uploaded_bytes = count_uploaded_bytes(members)
+    client.post(members[0].url + path, content=b"marker").raise_for_status()
+    wait_until(lambda: count_uploaded_bytes(members) > uploaded_bytes, "the marker was not uploaded")
 
 
 def assert_serves_new_data(client: httpx.Client, url: str) -> None:
