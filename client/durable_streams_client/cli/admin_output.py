@@ -153,7 +153,7 @@ def _merge_bucket_status(group: StatusResponse) -> BucketStatus | None:
 def _bucket_notes(group: StatusResponse) -> list[str]:
     if (bucket := _merge_bucket_status(group)) is None:
         return []
-    size = f"{bucket.live_objects} live objects, {bucket.live_bytes / _GIB:.1f} GiB"
+    size = f"{bucket.live_objects} live objects, {bucket.live_bytes / 2**20:,.1f} MiB"
     notes = [f"{bucket.url}, prefix {bucket.prefix or '-'}, {size}"]
     if bucket.inherited_objects:
         notes.append(f"the old prefix is still needed for {bucket.inherited_objects} inherited objects")

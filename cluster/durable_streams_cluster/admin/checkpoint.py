@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.cold_tier.uploader import parse_object_number
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.common.version import __version__
@@ -27,6 +28,7 @@ from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.data_dir import CHECKPOINT_DIR
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
+from durable_streams_cluster.streams.commands import RepairObject
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
@@ -74,7 +76,7 @@ class CheckpointService:
         Raises:
             Overloaded: Another checkpoint is in progress on this node.
             Unavailable: No leader responded, the disk is full, the bucket is unavailable, or the client is idle.
-            DataLoss: A requested object is missing from the bucket, or truncated.
+            DataLoss: A requested object is missing from the bucket, or damaged.
             BadRequest: A requested file index is out of range.
         """
         if self._is_busy:
@@ -165,11 +167,17 @@ class CheckpointService:
         path = f"{prefix}/{file.path.removeprefix(OBJECTS_DIR)}"
         if self._bucket is None:
             raise Unavailable(f"cannot read the object {path}: this node has no bucket setting")
+        digest = sha256()
         for start in range(0, file.size, OBJECT_READ_BYTES):
             end = min(file.size, start + OBJECT_READ_BYTES)
             content = await self._bucket.get(path, start, end)
-            if len(content) != end - start:
-                raise DataLoss(f"the object {path} is missing from the bucket, or shorter than {file.size} bytes")
+            await asyncio.to_thread(digest.update, content)
+            if len(content) != end - start or (end == file.size and digest.digest() != file.sha256):
+                await self._driver.group.propose(RepairObject(parse_object_number(path)))
+                raise DataLoss(
+                    f"the object {path} is missing from the bucket or damaged. The leader now moves its intact blocks, "
+                    "and logs the streams of the others. Restore the object, or delete those streams"
+                )
             for offset in range(0, len(content), CHUNK_BYTES):
                 await _with_idle_timeout(send(CheckpointResponse(chunk=content[offset : offset + CHUNK_BYTES])))
 

@@ -38,6 +38,7 @@ FOLLOWER_GRACE_FRACTION = 5 / 8
 CALL_TIMEOUT_S = 8.0
 UNPIN_WAIT_S = 4.0
 UNPIN_POLL_S = 0.02
+_WAITING_FOR_BUCKET = "waiting for the leader to rewrite partly deleted blocks in the bucket; its log shows any error"
 
 AWAIT_UNPINS = Method("admin.await_unpins", int, int)
 """Takes the shard's number, and returns 0 once the shard's deleted forks pin no source on another shard."""
@@ -74,7 +75,9 @@ class Eraser:
 
     def status(self) -> ErasureStatus:
         """Return the last completed purge and the progress of the running cycle."""
-        return ErasureStatus(completed_purge=self._last.purge, progress=self._progress)
+        is_waiting = self._last_ready_purge() < self._group.view.group_state().last_purge
+        progress = self._progress or (_WAITING_FOR_BUCKET if is_waiting else "")
+        return ErasureStatus(completed_purge=self._last.purge, progress=progress)
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the age of the last complete cycle, and its limit."""
@@ -86,8 +89,8 @@ class Eraser:
         """Run a cycle whenever one is due, until cancelled. Raises ClusterError if the shard has no leader."""
         while True:
             await self._wait("", lambda: self._is_due(START_FRACTION))
-            cycle = _Cycle(self._clock.wall_ms(), self._group.view.group_state().last_purge)
-            await self._apply_deletions(cycle.purge)
+            cycle = _Cycle(self._clock.wall_ms(), max(self._last.purge, self._last_ready_purge()))
+            await self._apply_deletions()
             await self._truncate_log()
             erasure = self._kv.start_erasure()
             while erasure.progress:
@@ -98,7 +101,7 @@ class Eraser:
             self._last = cycle
             log.info("erasure cycle complete", extra={"fields": {"seconds": round(self._age_s())}})
 
-    async def _apply_deletions(self, purge: int) -> None:
+    async def _apply_deletions(self) -> None:
         """Wait until this replica has deleted the keys of everything that is deleted or expired by now."""
         self._progress = "catching up with the leader"
         await self._group.read_barrier()
@@ -112,8 +115,6 @@ class Eraser:
                 previous = due
                 await asyncio.sleep(NEW_LEADER_GRACE_MS / 1000 + INTERVAL_S)
                 await self._group.read_barrier()
-        if purge > self._last.purge:
-            await self._wait("rewriting partly deleted blocks in the bucket", lambda: self._has_rewritten_blocks(purge))
         await self._wait("deleting the state that a snapshot replaced", lambda: not self._driver.has_stale_epochs)
 
     async def _truncate_log(self) -> None:
@@ -125,9 +126,10 @@ class Eraser:
         self._driver.compact_log(keep_from)
         await self._group.propose(Purge())  # The step that appends this entry also writes the deletion.
 
-    def _has_rewritten_blocks(self, purge: int) -> bool:
+    def _last_ready_purge(self) -> int:
+        """Return the last purge that needs nothing from the bucket anymore. Periodic cycles never wait for that."""
         state = self._group.view.bucket_state()
-        return state.rewritten_purge >= purge or not state.live_objects
+        return state.rewritten_purge if state.live_objects else self._group.view.group_state().last_purge
 
     def _is_log_needed(self, keep_from: Index) -> bool:
         return any(
@@ -136,7 +138,7 @@ class Eraser:
         )
 
     def _is_due(self, fraction: float) -> bool:
-        is_purge_pending = self._group.view.group_state().last_purge > self._last.purge
+        is_purge_pending = self._last_ready_purge() > self._last.purge
         return is_purge_pending or self._age_s() >= fraction * self._within_s
 
     def _age_s(self) -> float:

@@ -1,5 +1,6 @@
 """The leader's task that moves old data to the bucket. With a bucket, it takes the place of the packer."""
 
+from durable_streams_cluster.cold_tier.ownership import PrefixOwner
 from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
@@ -15,14 +16,18 @@ MAX_BLOCKS_PER_TURN = 64
 class Offloader:
     """The feeder of the uploader. It adds the due blocks of a stream together, so that one request can read them."""
 
-    def __init__(self, group: GroupHandle, selector: StreamSelector, uploader: Uploader, pacer: Pacer) -> None:
+    def __init__(
+        self, group: GroupHandle, owner: PrefixOwner, selector: StreamSelector, uploader: Uploader, pacer: Pacer
+    ) -> None:
         self._group = group
+        self._owner = owner
         self._selector = selector
         self._uploader = uploader
         self._pacer = pacer
 
     async def run_round(self) -> None:
         """Offload successive batches of streams, until a batch has nothing to offload."""
+        await self._owner.check_url()  # Do not build objects that cannot be uploaded.
         has_progress = True
         while has_progress and self._group.is_active_leader:
             has_progress = False

@@ -73,6 +73,7 @@ class PrefixOwner:
         self._placement = placement
         self._rng = rng
         self._lock = asyncio.Lock()
+        self._has_seen_objects = False
 
     async def confirm(self) -> str:
         """Bring the claim up to date, and return the prefix under which this node may write and delete.
@@ -99,13 +100,25 @@ class PrefixOwner:
         return prefix
 
     async def check_url(self) -> None:
-        """Raise ConfigError if the bucket setting has changed, but the new bucket lacks the newest live object."""
+        """Raise ConfigError if the bucket lacks the cluster's objects, so that uploads would split the history.
+
+        An unchanged URL can lead to another store too, for example through another endpoint or a missing mount.
+        """
         view = self._group.view
         state = view.bucket_state()
-        if state.claim.url == self._url or not state.live_objects:
+        is_same_url = state.claim.url == self._url
+        if not state.live_objects or (is_same_url and self._has_seen_objects):
             return
         row = next(row for row in view.object_rows(state.last_object, is_backward=True) if row.is_live)
-        if not await self._bucket.get(row.path, 0, 1):
+        if await self._bucket.get(row.path, 0, 1) or (is_same_url and await self._bucket.list_paths(row.prefix)):
+            self._has_seen_objects = True
+        elif is_same_url:
+            raise ConfigError(
+                f"bucket: {self._url} has none of this cluster's objects, so nothing is uploaded. Next step: check "
+                "AWS_ENDPOINT_URL or the mount. If the objects are lost for good, create any file under "
+                f"{self._url}/{row.prefix}/"
+            )
+        else:
             raise ConfigError(
                 f"bucket: this cluster keeps old data in {state.claim.url}, and {self._url} lacks the object "
                 f"{row.path}. Next step: set bucket to {state.claim.url}, or copy all objects to the new bucket"

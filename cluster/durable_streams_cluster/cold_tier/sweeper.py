@@ -11,7 +11,8 @@ from collections.abc import AsyncIterator, Generator
 from itertools import islice
 
 from durable_streams_cluster.cold_tier.ownership import PrefixOwner
-from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader, is_object_path
+from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader, parse_object_number
+from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.cold_reader import ColdReader, group_nearby
 from durable_streams_cluster.service.packer import Pacer
@@ -25,6 +26,7 @@ log = logging.getLogger(__name__)
 
 MAX_RETRY_DELAY_S = 60.0
 """Upper limit on the pause after a sweep has failed."""
+PURGE_RETRY_DELAY_S = 5.0
 MIN_FORGET_DELAY_MS = 3_600_000
 FORGET_DELAY_FACTOR = 30
 """A retired row is kept for this many deletion delays, so that a delayed upload is not mistaken for that of a copy."""
@@ -74,24 +76,32 @@ class Sweeper:
                 raise
 
     async def sweep(self) -> None:
-        """Rewrite cut blocks and those of sparse and inherited objects, then retire and delete the garbage."""
+        """Rewrite cut blocks and those of sparse, damaged and inherited objects. Then remove the garbage.
+
+        Raises:
+            ClusterError: The sweep is incomplete. An object that cannot be downloaded does not affect the others.
+        """
         started_wall_ms = self._group.wall_ms()
         newest = await self._uploader.add_heartbeat()  # This may claim a new prefix.
         was_inheriting = self._view.bucket_state().inherited_objects > 0
         prefix, candidates = self._view.bucket_state().claim.prefix, []
+        is_complete = True
         async for row in self._scan_rows(newest):
             if row.retired_ms is None:
                 live = await self._pacer.run(self._find_live_extents(row))
-                must_move = row.prefix != prefix or 2 * sum(extent.size for extent in live) < row.size
+                must_move = row.is_damaged or row.prefix != prefix or 2 * sum(extent.size for extent in live) < row.size
                 moving = [extent for extent in live if must_move or extent.is_cut]
-                await self._rewrite(moving)
+                is_complete &= await self._rewrite(moving)
                 if len(moving) == len(live):
                     candidates.append(row)
         await self._uploader.flush()
         for row in candidates:
             if not await self._pacer.run(self._find_live_extents(row)):
                 await self._group.propose(RetireObject(row.number))
-        if await self._delete_garbage():
+        has_prefix = await self._delete_garbage()
+        if not is_complete:
+            raise Unavailable("cannot finish the sweep: some objects cannot be downloaded")
+        if has_prefix:
             await self._group.propose(FinishSweep(started_wall_ms=started_wall_ms))
         if was_inheriting and not self._view.bucket_state().inherited_objects:
             log.info("this shard no longer needs any other bucket prefix", extra={"fields": {"prefix": prefix}})
@@ -104,13 +114,15 @@ class Sweeper:
         rewritten_rows = []
         async for row in self._scan_rows():  # A sweep can move a cut block to an object that is added meanwhile.
             live = await self._pacer.run(self._find_live_extents(row))
-            if keys := await self._rewrite([extent for extent in live if extent.is_cut]):
-                rewritten_rows.append((row, keys))
+            if cut := [extent for extent in live if extent.is_cut]:
+                await self._rewrite(cut)
+                rewritten_rows.append((row, {extent.key for extent in cut}))
         if rewritten_rows:
             await self._uploader.flush()
         for row, keys in rewritten_rows:
             if any(extent.key in keys for extent in await self._pacer.run(self._find_live_extents(row))):
-                return  # An upload has failed. The next round tries again.
+                await asyncio.sleep(PURGE_RETRY_DELAY_S)
+                raise Unavailable(f"cannot finish the purge: a partly deleted block in {row.path} was not rewritten")
         await self._group.propose(FinishSweep(purge=purge))
 
     async def _scan_rows(self, before: float = math.inf) -> AsyncIterator[ObjectRow]:
@@ -131,17 +143,23 @@ class Sweeper:
                 yield
         return live
 
-    async def _rewrite(self, extents: list[ColdExtent]) -> set[bytes]:
-        """Add the live part of each block to the pending object. Return the old keys, except those of lost blocks."""
-        keys = set()
+    async def _rewrite(self, extents: list[ColdExtent]) -> bool:
+        """Add the live part of each block that is not lost to the pending object. Return False if a download fails."""
         for nearby in group_nearby(extents):
-            for extent, encoded in zip(nearby, await self._reader.download(nearby), strict=True):
-                if block := encoded or (await self._reader.download([extent]))[0]:
-                    await self._uploader.add(_decode_live_part(extent, block))
-                    keys.add(extent.key)
-                else:
+            try:
+                blocks = await self._reader.download(nearby)
+                if None in blocks:  # The damage may have occurred in transit.
+                    retried = await self._reader.download(nearby)
+                    blocks = [first or second for first, second in zip(blocks, retried, strict=True)]
+            except Unavailable as error:
+                self._group.supervisor.report("bucket-download", error)
+                return False
+            for extent, block in zip(nearby, blocks, strict=True):
+                if block is None:
                     self._reader.report_lost(extent)
-        return keys
+                else:
+                    await self._uploader.add(_decode_live_part(extent, block))
+        return True
 
     async def _delete_garbage(self) -> bool:
         """Delete the objects whose delay has passed. Return False if another cluster turns out to use the prefix."""
@@ -157,7 +175,7 @@ class Sweeper:
             elif row.path not in unknown and age_ms >= forget_delay_ms:
                 forgotten.append(row.number)
             unknown.discard(row.path)
-        if foreign := min(filter(is_object_path, unknown), default=None):
+        if foreign := min(filter(parse_object_number, unknown), default=None):
             await self._owner.replace_prefix(f"a copy of this cluster wrote {foreign}")
             return False
         for path in garbage:

@@ -78,7 +78,7 @@ class ColdTier:
         }
         if config.pack_after_s is not None:
             selector = StreamSelector(group, config.policies, config.pack_after_s, pacer)
-            self.leader_tasks["offloader"] = Offloader(group, selector, uploader, pacer).run_round
+            self.leader_tasks["offloader"] = Offloader(group, owner, selector, uploader, pacer).run_round
 
     async def check_access(self) -> None:
         """Raise ConfigError if the bucket does not exist or rejects the credentials. Tolerate an outage."""
@@ -86,7 +86,13 @@ class ColdTier:
 
     async def check_url(self) -> None:
         """Raise ConfigError if the cluster's objects are in another bucket. Call this after catching up."""
-        await _check_at_startup(self._owner.check_url())
+        try:
+            await _check_at_startup(self._owner.check_url())
+        except ConfigError as error:
+            if self._group.view.bucket_state().claim.url != self._url:
+                raise
+            # The objects may be lost, and the node must still serve all other data.
+            log.critical("the bucket lacks this cluster's objects", extra={"fields": {"error": str(error)}})
 
     async def run(self) -> None:
         """Free the pending object whenever this node is not the leader, until cancelled."""

@@ -39,8 +39,10 @@ class _PendingObject:
     digest: "hashlib._Hash" = field(default_factory=hashlib.sha256)
     extents: list[ColdExtent] = field(default_factory=list)
     """The extent of each part, without its object number."""
-    ranges: dict[StreamRef, tuple[int, int]] = field(default_factory=dict)
-    """The byte range of each stream that is not in the bucket yet, and that the parts cover."""
+    ends: dict[StreamRef, int] = field(default_factory=dict)
+    """The highest end position of each stream's blocks."""
+    last_purge: int = 0
+    """The number of the last purge before the first block was built."""
 
 
 class Uploader:
@@ -71,9 +73,7 @@ class Uploader:
 
     def next_start(self, ref: StreamRef, meta: StreamMeta) -> int:
         """Return the first byte position of a stream that is neither in the bucket nor in the pending object."""
-        start = offloading.offload_start(meta)
-        first, end = self._pending.ranges.get(ref, (start, start))
-        return offloading.first_stored(meta, end) if first == start else start
+        return offloading.first_stored(meta, max(meta.cold_upto, self._pending.ends.get(ref, 0)))
 
     async def add(self, source: BlockSource) -> bool:
         """Add a block to the pending object, and upload that if it is full. Return False if there is no block.
@@ -110,6 +110,7 @@ class Uploader:
             return row.number
 
     def _encode(self, source: BlockSource) -> Generator[None, None, bool]:
+        last_purge = self._view.group_state().last_purge
         if (found := (yield from source)) is None:
             return False
         ref, block = found
@@ -130,12 +131,9 @@ class Uploader:
             last_wall_ms=block.timing.wall_ms[-1],
             ends_with_cr=block.body.endswith(b"\r"),
         )
-        if (meta := self._view.meta(ref)) is not None and start >= meta.cold_upto:
-            if start != self.next_start(ref, meta):
-                return False  # The stream was trimmed meanwhile.
-            pending.ranges[ref] = offloading.offload_start(meta), end
         if not pending.parts:
-            pending.started_s = asyncio.get_running_loop().time()
+            pending.started_s, pending.last_purge = asyncio.get_running_loop().time(), last_purge
+        pending.ends[ref] = max(end, pending.ends.get(ref, 0))
         pending.parts.append(encrypted)
         pending.digest.update(encrypted)
         pending.extents.append(extent)
@@ -143,17 +141,19 @@ class Uploader:
         return True
 
     async def _upload_pending(self) -> None:
-        content, extents, sha256 = b"".join(self._pending.parts), self._pending.extents, self._pending.digest.digest()
-        self._pending = _PendingObject()
-        row = await self._add_row(len(content), tuple(extent.block for extent in extents), sha256)
+        pending, self._pending = self._pending, _PendingObject()
+        content, extents = b"".join(pending.parts), pending.extents
+        pending.parts.clear()
+        row = await self._add_row(len(content), tuple(extent.block for extent in extents), pending.digest.digest())
         await self._put(row, content, extents)
         del content
         proposals = ProposalLimiter()
         for extent in extents:
-            while self._is_needed(extent):
+            command = Offload(replace(extent, object_number=row.number), pending.last_purge)
+            while self._is_needed(command):
                 self._check_newest(row)
                 try:
-                    future = self._group.propose(Offload(replace(extent, object_number=row.number)))
+                    future = self._group.propose(command)
                 except Overloaded:
                     await asyncio.sleep(_OVERLOAD_PAUSE_S)
                 else:
@@ -162,13 +162,14 @@ class Uploader:
                     break
         await proposals.drain()
 
-    def _is_needed(self, extent: ColdExtent) -> bool:
-        """Return False if replicas would ignore the extent. Its key could put erased data back into their logs."""
-        meta = self._view.meta(extent.block.ref)
-        if meta is None:
+    def _is_needed(self, command: Offload) -> bool:
+        """Return False if replicas would ignore the command. Its key could put erased data back into their logs."""
+        extent = command.extent
+        if (meta := self._view.meta(extent.block.ref)) is None:
             return False
         stored_bytes = meta.stored_bytes_upto(extent.end) - meta.stored_bytes_upto(extent.start)
-        return stored_bytes > 0 if extent.end <= meta.cold_upto else stored_bytes == extent.end - extent.start
+        may_be_cut = extent.end <= meta.cold_upto or command.last_purge == self._view.group_state().last_purge
+        return stored_bytes > 0 if may_be_cut else stored_bytes == extent.end - extent.start
 
     async def _add_row(self, size: int, blocks: tuple[BlockId, ...], sha256: bytes = b"") -> ObjectRow:
         prefix = await self._owner.confirm()
@@ -206,9 +207,10 @@ class Uploader:
             self._upload_started_s, self.is_failing = None, False
 
 
-def is_object_path(path: str) -> bool:
-    """Return whether a path is named like an object of some cluster, as opposed to an unrelated file."""
-    return re.search(r"/[0-9]{12}-[0-9a-f]{16}$", path) is not None
+def parse_object_number(path: str) -> int:
+    """Return the number in an object's path, or 0 if the path is that of an unrelated file."""
+    match = re.search(r"/([0-9]{12})-[0-9a-f]{16}$", path)
+    return int(match[1]) if match else 0
 
 
 def _verify(row: ObjectRow, stored: bytes, extents: list[ColdExtent]) -> Generator[None, None, None]:

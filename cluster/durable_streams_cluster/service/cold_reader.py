@@ -31,6 +31,8 @@ T = TypeVar("T")
 MAX_WINDOW_BYTES = 4 * MIB
 """The most stream data that one miss or one prefetch downloads, in addition to one block."""
 MAX_WINDOW_BLOCKS = 256
+LARGE_BLOCK_BYTES = 2 * MIB
+"""Larger blocks hold a single huge append. They are loaded one at a time, and never make other operations wait."""
 MAX_GAP_BYTES = 256 * KIB
 """Blocks of one object that are at most this far apart are downloaded with one request."""
 MAX_REQUESTS = 32
@@ -59,6 +61,8 @@ class ColdReader:
         """The running download of each block, by the block's key."""
         self._holders = Counter[bytes]()
         self._held_bytes = self._cached_bytes = self.lost_count = 0
+        self._large_bytes = 0
+        """The memory of the large blocks that are held, which ``_held_bytes`` excludes."""
         self._released = asyncio.Event()
         self._admission = WorkQueue()
         self._request_permits = WorkQueue(MAX_REQUESTS)
@@ -105,6 +109,8 @@ class ColdReader:
             return
         for segment in read.segments(self._view, ref, meta):
             if segment.lo <= position < segment.hi and (first := self._view.find_extent(segment.ref, position)):
+                if first.size > LARGE_BLOCK_BYTES:
+                    return
                 window = self._find_window(first, MAX_WINDOW_BYTES)
                 # Waiting until half of the window is missing results in fewer and larger requests.
                 if any(map(self._is_absent, window[: len(window) // 2 + 1])):
@@ -145,7 +151,7 @@ class ColdReader:
                 first.block.ref, first.start if is_backward else first.end, is_backward=is_backward
             )
             for extent in islice(neighbors, MAX_WINDOW_BLOCKS - 1):
-                if size <= 0 or extent.size > MAX_WINDOW_BYTES:
+                if size <= 0 or extent.size > LARGE_BLOCK_BYTES:
                     break
                 window.append(extent)
                 size -= extent.end - extent.start
@@ -154,8 +160,8 @@ class ColdReader:
     async def _load(self, window: Sequence[ColdExtent], held: list[ColdExtent]) -> None:
         """Hold the blocks of a window for an operation, and wait until their downloads have ended."""
         if not held:
-            await self._wait_for_memory()
-        elif self._held_bytes - sum(map(_memory_bytes, held)) > 2 * self._max_bytes:
+            await self._wait_for_memory(is_large=window[0].size > LARGE_BLOCK_BYTES)
+        elif self._held_bytes + self._large_bytes - sum(map(_memory_bytes, held)) > 2 * self._max_bytes:
             raise Overloaded(_OVERLOADED)  # Operations that hold blocks could wait for each other forever.
         self._hold(window)
         held += window
@@ -166,10 +172,10 @@ class ColdReader:
             if needed is not None:
                 needed.result()
 
-    async def _wait_for_memory(self) -> None:
+    async def _wait_for_memory(self, *, is_large: bool) -> None:
         try:
-            async with asyncio.timeout(MAX_WAIT_S), self._admission.permit(0):
-                while self._held_bytes > self._max_bytes:
+            async with asyncio.timeout(MAX_WAIT_S), self._admission.permit(2 * LARGE_BLOCK_BYTES * is_large):
+                while self._large_bytes if is_large else self._held_bytes > self._max_bytes:
                     self._released.clear()
                     await self._released.wait()
         except TimeoutError:
@@ -205,11 +211,17 @@ class ColdReader:
                 del self._downloads[extent.key]
             self._release(extents)
 
+    def _charge(self, extent: ColdExtent, size: int) -> None:
+        if extent.size > LARGE_BLOCK_BYTES:
+            self._large_bytes += size
+        else:
+            self._held_bytes += size
+
     def _hold(self, extents: Iterable[ColdExtent]) -> None:
         for extent in extents:
             self._holders[extent.key] += 1
             if self._holders[extent.key] == 1:
-                self._held_bytes += _memory_bytes(extent)
+                self._charge(extent, _memory_bytes(extent))
 
     def _release(self, extents: Iterable[ColdExtent]) -> None:
         """Undo ``_hold``, and evict the oldest blocks that are not held until the cache is within its limit."""
@@ -217,7 +229,7 @@ class ColdReader:
             self._holders[extent.key] -= 1
             if not self._holders[extent.key]:
                 del self._holders[extent.key]
-                self._held_bytes -= _memory_bytes(extent)
+                self._charge(extent, -_memory_bytes(extent))
         self._released.set()
         while self._cached_bytes > self._max_bytes:
             key = next((key for key in self._blocks if key not in self._holders), None)

@@ -28,11 +28,11 @@ _LIST_PAGE_BYTES = 16 * MIB
 """The transfer size whose time limit applies to one page of a listing, which some stores produce slowly."""
 
 # obstore reports most responses as a generic error, so only the message tells them apart.
-_REFUSED = re.compile(r"status code: (301|400|401|403|404)|Received redirect")
+_REFUSED = re.compile(r"status code: (301|400|401|403|404)|Received redirect|rust future panicked")
 _BEYOND_END = re.compile(r"status code: 416|Requested range was invalid")
 _ADVICE = (
-    "Next step: check that the bucket exists, and that AWS_ENDPOINT_URL, AWS_REGION and the AWS credentials allow this "
-    "node to list, read, write and delete its objects"
+    "Next step: check that the bucket exists, that AWS_ENDPOINT_URL is unset or starts with https:// or http://, and "
+    "that AWS_REGION and the AWS credentials allow this node to list, read, write and delete its objects"
 )
 
 
@@ -111,7 +111,7 @@ class ObjectStoreBucket:
         try:
             async with asyncio.timeout(timeout_s):
                 result = await request
-        except (BaseError, OSError) as error:  # TimeoutError is an OSError.
+        except Exception as error:  # obstore raises an unnamed class if the endpoint is malformed.
             self._requests[operation, "error"] += 1
             cause = _summarize(error) or f"no response within {timeout_s:.0f} s"
             is_refused = isinstance(error, PermissionDeniedError) or _REFUSED.search(cause)

@@ -295,11 +295,20 @@ class Offload(msgspec.Struct, frozen=True, array_like=True, tag=63):
     """Replace a stream's local data, or an older block in the bucket, with a block of the newest object."""
 
     extent: ColdExtent
+    last_purge: int = 0
+    """``GroupState.last_purge`` before the block was built. A later purge must not be followed by a new cut block."""
     path: ClassVar[str] = ""
 
 
 class RetireObject(msgspec.Struct, frozen=True, array_like=True, tag=64):
     """Mark an object as garbage. The proposer must have seen that it is not the newest, and then that it is unused."""
+
+    number: int
+    path: ClassVar[str] = ""
+
+
+class RepairObject(msgspec.Struct, frozen=True, array_like=True, tag=67):
+    """Mark an object as damaged, and make the next sweep due."""
 
     number: int
     path: ClassVar[str] = ""
@@ -448,7 +457,7 @@ Each addresses the stream at its ``path``. The leader first expires that stream 
 rejects the command if the path belongs to another shard or is reserved by a fork intent.
 """
 
-BucketCommand = ClaimPrefix | AddObject | Offload | RetireObject | ForgetObject | FinishSweep
+BucketCommand = ClaimPrefix | AddObject | Offload | RetireObject | RepairObject | ForgetObject | FinishSweep
 
 InternalCommand = (
     ExpireLease
@@ -592,6 +601,7 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
     AddObject: CommandProperties[AddObject](other_bytes=_encoded_bytes),
     Offload: CommandProperties[Offload](is_expensive_to_apply=_always),
     RetireObject: CommandProperties[RetireObject](),
+    RepairObject: CommandProperties[RepairObject](),
     ForgetObject: CommandProperties[ForgetObject](),
     FinishSweep: CommandProperties[FinishSweep](),
     AssignSlots: CommandProperties[AssignSlots](is_recovery_step=True),

@@ -57,6 +57,8 @@ class ObjectRow(msgspec.Struct, frozen=True, array_like=True):
     """The cluster time at which the object was found to hold no live block."""
     sha256: bytes = b""
     """The digest of the content, with which backups and restores check an object without decrypting it."""
+    is_damaged: bool = False
+    """Whether a backup has found the object to be missing or damaged. The sweep then moves its intact blocks."""
 
     @property
     def path(self) -> str:

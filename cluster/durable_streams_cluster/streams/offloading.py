@@ -16,6 +16,7 @@ from durable_streams_cluster.streams.commands import (
     FinishSweep,
     ForgetObject,
     Offload,
+    RepairObject,
     RetireObject,
     Stamp,
 )
@@ -118,9 +119,14 @@ def apply_command(view: StreamView, command: BucketCommand, stamp: Stamp) -> lis
                 return []
             return [PutObject(row, command.blocks), PutBucketState(replace(state, last_object=row.number))]
         case Offload():
-            return _offload(view, state, command.extent)
+            return _offload(view, state, command)
         case RetireObject():
             return _retire_object(view, state, command.number, stamp)
+        case RepairObject():
+            damaged = view.object_row(command.number)
+            if damaged is None:
+                return []
+            return [PutObject(replace(damaged, is_damaged=True)), PutBucketState(replace(state, swept_wall_ms=0))]
         case ForgetObject():
             return [DropObject(command.number)]
         case FinishSweep():
@@ -138,8 +144,8 @@ def _claim_prefix(state: BucketState, command: ClaimPrefix) -> list[Write]:
     return [PutBucketState(replace(state, claim=command.claim))]
 
 
-def _offload(view: StreamView, state: BucketState, extent: ColdExtent) -> list[Write]:
-    ref = extent.block.ref
+def _offload(view: StreamView, state: BucketState, command: Offload) -> list[Write]:
+    extent, ref = command.extent, command.extent.block.ref
     meta, row = view.meta(ref), view.object_row(extent.object_number)
     # The sweep may already have found any older object to be garbage.
     if meta is None or row is None or row.number != state.last_object:
@@ -153,7 +159,11 @@ def _offload(view: StreamView, state: BucketState, extent: ColdExtent) -> list[W
             for old in find_extents(view, extent.block)
             if old.block.start <= extent.start <= old.start and old.end <= extent.end <= old.block.end
         ]
-    elif extent.start == offload_start(meta) and extent.end <= _stored_upto(meta, extent.start):
+    elif extent.start <= (start := offload_start(meta)) < extent.end <= _stored_upto(meta, start):
+        # The block may have been trimmed. Rejecting it would also make replicas reject the stream's later blocks.
+        extent = replace(extent, start=start)
+        if extent.is_cut and command.last_purge != view.group_state().last_purge:
+            return []
         meta = replace(meta, cold_upto=extent.end, packed=tuple(part for part in meta.packed if part.upto > extent.end))
         writes = [MoveToBucket(extent), PutMeta(ref, replace(meta, packed_upto=max(meta.packed_upto, extent.end)))]
     else:

@@ -122,7 +122,7 @@ def test_status_shows_latest_bucket_state_and_problems_of_all_members() -> None:
     leader, _, learner = (row.report.bucket for row in response.members)
     leader.url, leader.prefix, leader.live_objects, leader.live_bytes = "s3://b/p", "objects-1", 130, 2 * GIB
     learner.url, learner.prefix, learner.live_objects = "s3://b/p", "objects-0", 7
-    summary = "bucket: s3://b/p, prefix objects-1, 130 live objects, 2.0 GiB"
+    summary = "bucket: s3://b/p, prefix objects-1, 130 live objects, 2,048.0 MiB"
     assert [line for line in admin_output.status_text(response).splitlines() if "bucket" in line] == [summary]
 
     leader.inherited_objects, leader.upload_failing, leader.lost_blocks, learner.lost_blocks = 5, True, 1, 2

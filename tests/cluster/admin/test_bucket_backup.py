@@ -168,7 +168,7 @@ def test_backup_fails_if_object_is_corrupt_or_missing(original: Deployment, tmp_
     with running(original.node) as node:
         flip_last_byte(path)
         assert back_up(node, tmp_path) == 1
-        assert f"objects/{path.name} is corrupt in the cluster's bucket" in capsys.readouterr().err
+        assert f"{path.name} is missing from the bucket or damaged" in capsys.readouterr().err
         wait_until(lambda: not (original.data / "checkpoint").exists(), "the checkpoint was not deleted")
         path.unlink()
         assert back_up(node, tmp_path) == 1

@@ -13,8 +13,8 @@ from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.service import packer
 from durable_streams_cluster.service.scan import OperationAborted
 from durable_streams_cluster.storage.kv import ColumnFamily
-from durable_streams_cluster.streams import offloading
-from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, Trim
+from durable_streams_cluster.streams import blocks, offloading
+from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, Purge, Trim
 from durable_streams_cluster.streams.objects import ObjectRow
 from tests.cluster.cold_tier.harness import AGE_S, BODY, ColdNode, start_cold_node
 from tests.support.packing import pack
@@ -155,11 +155,26 @@ async def test_does_not_put_keys_of_deleted_data_into_log() -> None:
     keys = [extent.key for extent in node.tier.uploader._pending.extents]
     await node.streams.submit(Delete("deleted"))
     await node.streams.submit(Trim("trimmed", None, offsets[0].position, offsets[0].generation))
+    await node.group.propose(Purge(1))
     await node.tier.uploader.flush()
     stored = b"".join(value for family in ColumnFamily for _, value in node.kv.scan(family, b"", b"\xff"))
     assert [key in stored for key in keys] == [False, False]
     await node.offload()
     assert [(extent.start, extent.is_cut) for extent in node.extents("trimmed")] == [(len(BODY), False)]
+
+
+async def test_trims_do_not_make_pending_blocks_useless(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(blocks, "MAX_BLOCK_APPENDS", 10)
+    node = await start_cold_node()
+    offsets = await node.write("log", 40)
+    for offset in offsets[:3]:
+        await node.tier.leader_tasks["offloader"]()
+        await asyncio.sleep(AGE_S / 2 + 1)
+        await node.streams.submit(Trim("log", None, offset.position, offset.generation))
+    await node.tier.uploader.flush()
+    assert len(node.view.object_blocks(node.state.last_object)) == 4
+    assert [extent.is_cut for extent in node.extents("log")] == [True, False, False, False]
+    assert await node.content("log", offsets[2]) == 37 * BODY
 
 
 async def test_recreated_stream_does_not_get_pending_block() -> None:

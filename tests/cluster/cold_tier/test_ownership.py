@@ -98,6 +98,21 @@ async def test_rejects_bucket_that_lacks_the_objects() -> None:
     assert (moved.state.claim.url, moved.state.claim.prefix) == ("s3://other", node.state.claim.prefix)
 
 
+async def test_uploads_nothing_to_another_store_with_same_url(caplog: pytest.LogCaptureFixture) -> None:
+    node = await start_original()
+    restarted = await node.copy(bucket=MemoryBucket())
+    await restarted.tier.check_url()
+    assert "the bucket lacks this cluster's objects" in caplog.text
+    await restarted.write("new")
+    for task in (restarted.offload, restarted.sweep):
+        with pytest.raises(ConfigError, match="has none of this cluster's objects"):
+            await task()
+    assert not restarted.bucket.objects
+    restarted.bucket.objects[f"{node.state.claim.prefix}/lost"] = b""
+    await restarted.offload()
+    assert restarted.extents("new")
+
+
 async def test_starts_during_outage_but_not_without_setting() -> None:
     node = await start_original()
     restarted = await node.copy(url="s3://other")

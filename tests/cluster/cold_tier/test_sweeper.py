@@ -11,7 +11,7 @@ from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.storage.bucket import decrypt_block
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams.blocks import decode_block
-from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, Purge, Trim
+from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, Purge, RepairObject, Trim
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.streams.offsets import Offset
 from tests.cluster.cold_tier.harness import BODY, DELAY_S, ColdNode, start_cold_node
@@ -188,6 +188,54 @@ async def test_keeps_object_whose_blocks_could_not_be_moved() -> None:
     node.bucket.damaged_gets = 0
     assert node.bucket.data_paths == paths
     assert await node.content("chat2") == 10 * BODY
+
+
+async def test_purge_does_not_finish_while_cut_block_is_lost() -> None:
+    node = await start_cold_node()
+    offsets = await node.write("chat")
+    await node.offload()
+    await trim(node, "chat", offsets[0])
+    await node.group.propose(Purge(1))
+    node.bucket.damaged_gets = 2
+    with pytest.raises(Unavailable, match="was not rewritten"):
+        await node.tier.sweeper.finish_purge()
+    assert node.state.rewritten_purge == 0
+
+
+async def test_unreadable_object_does_not_keep_other_garbage(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = await start_cold_node()
+    offsets = await node.write("cut")
+    await node.offload()
+    unreadable = node.bucket.data_paths
+    await node.write("deleted")
+    await node.offload()
+    await trim(node, "cut", offsets[0])
+    await node.streams.submit(Delete("deleted"))
+    get = node.bucket.get
+
+    async def get_unless_archived(path: str, start: int, end: int) -> bytes:
+        if path in unreadable:
+            raise Unavailable("the object is archived")
+        return await get(path, start, end)
+
+    monkeypatch.setattr(node.bucket, "get", get_unless_archived)
+    for _ in range(4):
+        with pytest.raises(Unavailable, match="cannot finish the sweep"):
+            await node.sweep()
+    assert node.bucket.data_paths == unreadable
+
+
+async def test_replaces_damaged_object_once_its_lost_blocks_are_deleted() -> None:
+    node = await start_with_chats(6)
+    ((path, content),) = node.bucket.objects.items()
+    node.bucket.objects[path] = bytes([content[0] ^ 1]) + content[1:]
+    number = node.extents("chat0")[0].object_number
+    await node.tier.sweeper.sweep_if_due()
+    await node.streams.submit(Delete("chat0"))
+    await node.group.propose(RepairObject(number))
+    await node.tier.sweeper.sweep_if_due()
+    assert [row.number > number for row in node.view.object_rows(0) if row.is_live] == [True]
+    assert await node.content("chat5") == 10 * BODY
 
 
 async def test_leaves_object_that_another_leader_is_uploading(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -118,6 +118,22 @@ async def test_hanging_bucket_delays_no_other_read_and_bounds_abandoned_download
     assert await asyncio.gather(*waiting) == 10 * [10 * BODY]
 
 
+async def test_large_blocks_load_one_at_a_time_and_do_not_delay_small_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local, "COLD_BUDGET_DIVISOR", Limits().memory_budget // MIB)
+    node, rng = await start_cold_node(), Random(1)
+    for path in "ab":
+        await node.write(path, 1, lambda: rng.randbytes(3 * MIB))
+    await node.write("chat")
+    await node.offload()
+    node.bucket.requests.clear()
+    node.bucket.responding.clear()
+    reads = [asyncio.create_task(node.content(path)) for path in ("a", "b", "chat")]
+    await asyncio.sleep(1)
+    assert node.bucket.requests["get"] == 2
+    node.bucket.responding.set()
+    assert list(map(len, await asyncio.gather(*reads))) == [3 * MIB, 3 * MIB, 10 * len(BODY)]
+
+
 async def test_retries_damaged_download_once() -> None:
     node, _ = await start_with_chat()
     node.bucket.damaged_gets = 1

@@ -95,13 +95,13 @@ def test_ignores_stale_claim(replica: ColdReplica) -> None:
     assert replica.view.bucket_state().claim == replace(CLAIM, prefix="new")
 
 
-@pytest.mark.parametrize("race", ["newer object", "new prefix", "trim", "gap", "repetition"])
+@pytest.mark.parametrize("race", ["newer object", "new prefix", "purge", "gap", "repetition"])
 def test_ignores_stale_offload(replica: ColdReplica, race: str) -> None:
     command = build_next(replica)
     races: dict[str, list[c.Command]] = {
         "newer object": [replica.next_object()],
         "new prefix": [c.ClaimPrefix(CLAIM, replace(CLAIM, prefix="new"))],
-        "trim": [c.Trim("s", 1, 10)],
+        "purge": [c.Trim("s", 1, 10), c.Purge(1)],
         "gap": [fork_at(replica, 50), c.Delete("s")],
         "repetition": [command],
     }
@@ -109,6 +109,12 @@ def test_ignores_stale_offload(replica: ColdReplica, race: str) -> None:
     before = replica.dump(), replica.view.bucket_state()
     replica.run(command)
     assert (replica.dump(), replica.view.bucket_state()) == before
+
+
+def test_ignores_block_that_follows_local_data(replica: ColdReplica) -> None:
+    extent = build_next(replica).extent
+    replica.run(c.Offload(replace(extent, start=50, block=replace(extent.block, start=50))))
+    assert not replica.extents("s")
 
 
 def test_copy_of_block_keeps_range_of_each_remaining_part(replica: ColdReplica) -> None:

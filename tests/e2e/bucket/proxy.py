@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Literal
 
-from durable_streams_cluster.cold_tier.uploader import is_object_path
+from durable_streams_cluster.cold_tier.uploader import parse_object_number
 from tests.support.server_process import LOOPBACK
 
 Fault = Literal["hang", "fail", "lose-response", "corrupt"]
@@ -66,7 +66,7 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(size)
         if len(body) < size:
             raise ConnectionResetError
-        is_download = self.command == "GET" and is_object_path(self.path)
+        is_download = self.command == "GET" and parse_object_number(self.path) > 0
         proxy.downloads += is_download
         fault = None if proxy.fault == "corrupt" and not is_download else proxy.fault
         if fault is not None:

@@ -182,7 +182,7 @@ async def create_backup(
 
     Raises:
         RepositoryError: The repository cannot be written, or a file was deleted from it during the backup.
-        AdminError: A node aborted the transfer, or an object in the cluster's bucket is corrupt.
+        AdminError: A node aborted the transfer, or an object was damaged in transit.
     """
     previous = (await asyncio.to_thread(list_backups, repository)).backups
     stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))
@@ -271,10 +271,7 @@ class _Uploader:
                 digest.update(chunk)
                 spool.write(chunk)
             if file.sha256 and file.sha256 != digest.digest():
-                raise AdminError(
-                    f"{file.path} is corrupt in the cluster's bucket: checksum mismatch. Next step: replace the object "
-                    "with an intact copy, such as an earlier version, and run the backup again"
-                )
+                raise AdminError(f"{file.path} was damaged in transit. Next step: run the backup again")
             name = digest.hexdigest()
             if name not in self.stored_hashes:
                 # Add the name first. Shards have identical files, and two writes of one object would collide.
