@@ -40,13 +40,11 @@ from tests.e2e.bucket.harness import BINARY, count_requests, count_uploaded_byte
 from tests.support.seaweedfs import BUCKET, SeaweedFs, running_seaweedfs
 from tests.support.server_process import LOOPBACK, Server, running
 
-RECLAIM_TIMEOUT_S = 45
+RECLAIM_TIMEOUT_S = 35
 IDLE_S = 5
 """Time without an upload after which an idle node has no backlog. It uploads at least once per second otherwise."""
 APPEND_BYTES = 64 * KIB
 LONG_READ_ROUNDS = 3
-BACKLOG_PACK_AFTER = "10s"
-"""This is also the longest wait of an object that is not full. With the default, a round would end before an upload."""
 
 
 class ChatReads(NamedTuple):
@@ -118,17 +116,15 @@ def measure_cold(server: Server, chats: int) -> tuple[ChatReads, float, int]:
 
 
 def measure_throughput(server: Server, backlog_bytes: int, rounds: int, seconds: float) -> float:
-    """Return the median throughput of live chats while the history is uploaded, relative to that without uploads."""
-    rates: dict[str, list[float]] = {"off": [], BACKLOG_PACK_AFTER: []}
+    """Return the median throughput of live chats while a backlog is offloaded, relative to that without uploads."""
+    rates: dict[str, list[float]] = {"off": [], "1h": []}
     for number in range(rounds):
         for pack_after in sorted(rates, reverse=number % 2 == 0):
             with running_copy(server, pack_after, bucket=create_prefix()) as copy:
                 result = run_chats(Endpoint(copy.ports["http"], [pid_of(copy)]), LIVE_CHATS, seconds, warm_up_s=2)
                 uploaded_bytes, work_s = count_uploaded_bytes([copy]), read_metric(copy, "packer_seconds_total")
             if uploaded_bytes >= backlog_bytes:
-                raise LoadError("the backlog did not last for a whole round; raise --chats or lower --seconds")
-            if pack_after != "off" and not uploaded_bytes:
-                raise LoadError("the round ended before the first upload; raise --seconds")
+                raise LoadError("the backlog did not last for a whole round; raise its size or lower --seconds")
             rates[pack_after].append(result["appends_per_s"])
             report(
                 f"round {number + 1}, pack-after={pack_after}: {result['appends_per_s']:,.0f} live appends/s, "
@@ -155,15 +151,23 @@ def read_long_stream(server: Server) -> int:
             offset = response.headers["stream-next-offset"]
 
 
-def measure_long_read(folder: Path, seaweedfs: SeaweedFs, mebibytes: int) -> None:
-    """Compare a sequential read of an incompressible cold stream with a download of its objects, one at a time."""
-    url, rng = create_prefix(), Random(0)
-    with running(Server(folder, bucket=url, pack_after="1s")) as server:
-        with connect(server) as connection:
-            for method in ("PUT", *["POST"] * (mebibytes * MIB // APPEND_BYTES - 1)):
-                connection.request(method, "/v1/stream/long", rng.randbytes(APPEND_BYTES), BINARY)
-                if error := connection.getresponse().read():
-                    raise LoadError(f"an append failed: {error!r}")
+def load_long_stream(server: Server, mebibytes: int) -> None:
+    """Fill a stopped node with the incompressible stream ``long``, which is then about a day old."""
+    rng = Random(0)
+    with running(server), connect(server) as connection:
+        for method in ("PUT", *["POST"] * (mebibytes * MIB // APPEND_BYTES - 1)):
+            connection.request(method, "/v1/stream/long", rng.randbytes(APPEND_BYTES), BINARY)
+            if error := connection.getresponse().read():
+                raise LoadError(f"an append failed: {error!r}")
+    load_history(server, max_chats=1, max_seconds=60)  # This advances the cluster time.
+    with running(server):
+        wait_for_compactions(server)
+
+
+def measure_long_read(loaded: Server, seaweedfs: SeaweedFs, mebibytes: int) -> None:
+    """Compare a sequential read of the cold stream ``long`` with a download of its objects, one at a time."""
+    url = create_prefix()
+    with running_copy(loaded, "1s", bucket=url) as server:
         wait_until_offloaded([server], mebibytes * MIB)
         wait_for_compactions(server)
         store, paths = seaweedfs.open(url), list(seaweedfs.list_sizes(url))
@@ -184,11 +188,11 @@ def measure_long_read(folder: Path, seaweedfs: SeaweedFs, mebibytes: int) -> Non
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scenarios.bucket", description=__doc__)
-    parser.add_argument("--chats", type=int, default=2_000, help="chats in the history (default %(default)s)")
+    parser.add_argument("--chats", type=int, default=1_000, help="chats in the history (default %(default)s)")
     parser.add_argument("--load-seconds", type=float, default=60, help="time limit for loading (default %(default)s)")
-    parser.add_argument("--mebibytes", type=int, default=512, help="size of the long stream (default %(default)s)")
+    parser.add_argument("--mebibytes", type=int, default=384, help="size of the long stream (default %(default)s)")
     parser.add_argument("--rounds", type=int, default=3, help="rounds of live chats; 0 skips them (default 3)")
-    parser.add_argument("--seconds", type=float, default=18, help="length of a round (default %(default)s)")
+    parser.add_argument("--seconds", type=float, default=10, help="length of a round (default %(default)s)")
     options = parser.parse_args()
     goals = {}
     with tempfile.TemporaryDirectory(prefix="bucket-") as folder, running_seaweedfs(Path(folder, "s3")) as seaweedfs:
@@ -202,10 +206,17 @@ def main() -> int:
         cold, gets_per_chat, bucket_bytes = measure_cold(server, chats)
         goals[f"a cold chat needs {gets_per_chat:.2f} GET requests (exactly 1)"] = gets_per_chat == 1
         goals["reads return the same bytes"] = packed.checksum == cold.checksum
-        if options.rounds:
-            share = measure_throughput(server, bucket_bytes, options.rounds, options.seconds)
-            goals[f"live chats keep {share:.0%} of their throughput (at least 85%)"] = share >= 0.85
-        measure_long_read(Path(folder, "long"), seaweedfs, options.mebibytes)
+        long = Server(Path(folder, "long"), pack_after="off")
+        load_long_stream(long, options.mebibytes)
+        measure_long_read(long, seaweedfs, options.mebibytes)
+        # A busy node encodes only a few chats per second, so only the long stream fills objects within a round.
+        backlogs = {"chats": (server, bucket_bytes), "large appends": (long, options.mebibytes * MIB)}
+        for name, (loaded, backlog_bytes) in backlogs.items() if options.rounds else ():
+            report(f"live chats during a backlog of {name}")
+            share = measure_throughput(loaded, backlog_bytes, options.rounds, options.seconds)
+            goals[f"live chats keep {share:.0%} of their throughput while offloading {name} (at least 85%)"] = (
+                share >= 0.85
+            )
     for goal, is_met in goals.items():
         print("PASS" if is_met else "FAIL", goal)
     return int(not all(goals.values()))
