@@ -20,7 +20,7 @@ from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.streams import offloading
 from durable_streams_cluster.streams.blocks import decode_block
 from durable_streams_cluster.streams.commands import FinishSweep, ForgetObject, RetireObject
-from durable_streams_cluster.streams.objects import ColdExtent, ObjectRow
+from durable_streams_cluster.streams.objects import BlockId, ColdExtent, ObjectRow
 
 log = logging.getLogger(__name__)
 
@@ -111,18 +111,19 @@ class Sweeper:
         purge, state = self._view.group_state().last_purge, self._view.bucket_state()
         if purge <= state.rewritten_purge:
             return
-        rewritten_rows = []
+        cut: list[ColdExtent] = []
         async for row in self._scan_rows():  # A sweep can move a cut block to an object that is added meanwhile.
-            live = await self._pacer.run(self._find_live_extents(row))
-            if cut := [extent for extent in live if extent.is_cut]:
-                await self._rewrite(cut)
-                rewritten_rows.append((row, {extent.key for extent in cut}))
-        if rewritten_rows:
+            extents = [extent for extent in await self._pacer.run(self._find_live_extents(row)) if extent.is_cut]
+            await self._rewrite(extents)
+            cut += extents
+        if cut:
             await self._uploader.flush()
-        for row, keys in rewritten_rows:
-            if any(extent.key in keys for extent in await self._pacer.run(self._find_live_extents(row))):
+        for old in cut:
+            current = offloading.find_extents(self._view, BlockId(old.block.ref, old.start, old.end))
+            if any(extent.block.start < old.start or old.end < extent.block.end for extent in current):
                 await asyncio.sleep(PURGE_RETRY_DELAY_S)
-                raise Unavailable(f"cannot finish the purge: a partly deleted block in {row.path} was not rewritten")
+                raise Unavailable(f"cannot finish the purge: a block of object {old.object_number} was not rewritten")
+            await asyncio.sleep(0)
         await self._group.propose(FinishSweep(purge=purge))
 
     async def _scan_rows(self, before: float = math.inf) -> AsyncIterator[ObjectRow]:

@@ -90,7 +90,7 @@ def test_reuses_objects_of_any_node_and_of_a_failed_backup(tmp_path: Path) -> No
 def test_does_not_store_object_that_fails_its_checksum(tmp_path: Path) -> None:
     repository, checkpoint = FileRepository(tmp_path), with_checksums(FakeCheckpoint(first=b"intact"))
     checkpoint.contents[0] = b"broken"
-    with pytest.raises(AdminError, match="first is corrupt in the cluster's bucket"):
+    with pytest.raises(AdminError, match="first was damaged in transit"):
         back_up(checkpoint, repository)
     assert repository.list_names("files") == repository.list_names("backups") == []
 
