@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
 from durable_streams_client.cli.main import main
+from durable_streams_cluster.api.interface import OffsetSentinel
 from durable_streams_cluster.cold_tier import tier
 from durable_streams_cluster.cold_tier.offloader import Offloader
 from durable_streams_cluster.service import background, local
@@ -47,7 +48,8 @@ def await_rounds_before(method: Callable[..., Awaitable[T]], rounds: int) -> Cal
     """Return a version of a method that first waits for the end of ``rounds`` rounds of the offloader."""
 
     async def call(*args: object, **kwargs: object) -> T:
-        for _ in range(rounds):
+        # A delayed read from ``now`` would skip the append that its client sends shortly afterwards.
+        for _ in range(0 if OffsetSentinel.NOW in args else rounds):
             await SignallingOffloader.round_ended.wait()
         return await method(*args, **kwargs)
 
