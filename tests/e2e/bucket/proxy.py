@@ -38,7 +38,7 @@ class FaultyProxy(ThreadingHTTPServer):
     def inject(self, fault: Fault) -> Iterator[None]:
         """Apply a fault to all requests for the duration of the block.
 
-        - ``hang`` holds each request, and forwards it at the end of the block, even if its sender has given up.
+        - ``hang`` holds each request, and forwards it at the end of the block, even if the node has timed out.
         - ``fail`` responds with 503 instead of forwarding the request.
         - ``lose-response`` forwards the request, and then responds with 500.
         - ``corrupt`` changes the content of downloads.
@@ -58,7 +58,7 @@ class _Handler(BaseHTTPRequestHandler):
     server: FaultyProxy
 
     def handle(self) -> None:
-        with contextlib.suppress(OSError, http.client.HTTPException):  # The node has given up, or was killed.
+        with contextlib.suppress(OSError, http.client.HTTPException):  # The node timed out, or was killed.
             super().handle()
 
     def _relay(self) -> None:
