@@ -23,6 +23,8 @@ from durable_streams_cluster.streams.objects import BlockId, ColdExtent, ObjectR
 
 MAX_OBJECT_BLOCKS = 4_096
 MAX_RETRY_DELAY_S = 8.0
+_TRANSFER_BYTES_PER_S = 100 * 1024 * 1024
+"""An estimate of what one core uploads and reads back. Other threads do that work, so the pacer cannot time it."""
 _OVERLOAD_PAUSE_S = 0.25
 
 BlockSource = Generator[None, None, tuple[StreamRef, Block] | None]
@@ -199,6 +201,7 @@ class Uploader:
                     self._group.supervisor.report("bucket-upload", error)
                 else:
                     self.uploaded_bytes += row.size
+                    await self._pacer.charge(row.size / _TRANSFER_BYTES_PER_S)
                     return
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
