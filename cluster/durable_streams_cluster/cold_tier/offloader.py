@@ -53,7 +53,7 @@ class Offloader:
         if ref is None or meta is None:
             return None
         start = self._uploader.next_start(ref, meta)
-        if meta.tail - start < packing.MIN_PACK_BYTES or not self._selector.is_eligible(path):
+        if meta.tail - start < packing.MIN_PACK_BYTES or not self._selector.is_eligible(ref, meta):
             return None
         before_ms, is_active = self._selector.check_age(ref, meta)
         min_bytes = None if is_active else packing.MIN_PACK_BYTES

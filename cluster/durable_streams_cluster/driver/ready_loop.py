@@ -345,6 +345,8 @@ class ReadyLoop:
             self.notifier.notify(effects.changed_paths, effects.appended)
         if effects.listing_changes:
             self.notifier.notify_listing(effects.listing_changes)
+        for path, user_metadata in effects.metadata_changes:
+            self.notifier.notify_metadata(path, user_metadata)
 
     async def _serve_remote_read(self, request: RemoteRead, hooks: LeaderHooks) -> None:
         if await hooks.before_remote_read(renew_paths=request.renew_paths, check_paths=request.check_paths):

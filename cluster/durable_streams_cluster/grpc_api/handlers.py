@@ -41,6 +41,7 @@ from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.service import prefixes
 from durable_streams_cluster.streams.commands import Append, Create, Fork, WriteCommand
+from durable_streams_cluster.streams.user_metadata import parse_compaction_request
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -184,6 +185,8 @@ class StreamsHandlers:
         principal.check(codec.REQUIRED_SCOPES[type(request)], self._validate_path(request.path))
         if type(request) is pb.CreateRequest and (fork := codec.decode_fork(request, self._limits)) is not None:
             principal.check("read", fork.source)
+        if type(request) is pb.ReplaceMetadataRequest and parse_compaction_request(request.metadata) is not None:
+            principal.check("delete", request.path)  # Compaction discards history, as a trim does.
 
     def authorize_prefix(self, request: prefixes.PrefixRequest, principal: Principal) -> None:
         """Validate a request for a prefix, and check the principal's scopes for it."""

@@ -404,6 +404,8 @@ class HttpApp:
 
     async def _replace_metadata(self, request: Request, path: str, principal: Principal) -> Response:
         command = requests.decode_replace_metadata(path, request.headers)
+        if user_metadata.parse_compaction_request(command.user_metadata) is not None:
+            principal.check("delete", path)  # Compaction discards history, as a trim does.
         self.auth.charge(principal, append_bytes=len(command.user_metadata))
         return responses.from_outcome(await self._streams.submit(command))
 

@@ -41,6 +41,8 @@ def etag(page: Page, coding: str | None = None) -> bytes:
     suffix = b":c" if page.closed else b":u" if page.up_to_date else b""
     if page.at_start:  # Trimming can make a page the first one without changing its range.
         suffix += b":s"
+    if page.start.position < page.compacted_upto:  # A cache must not keep the values that compaction has removed.
+        suffix += b":%d" % page.compacted_upto
     return format_etag(b":".join((page.stream_id.encode(), bytes(page.start), bytes(page.next))) + suffix, coding)
 
 

@@ -4,6 +4,7 @@ A client that sends a condition relies on it. If the server ignored it, the clie
 it meant to protect, or take unfiltered data for filtered data. See docs/reference/http.md#unsupported-conditions.
 """
 
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from urllib.parse import parse_qsl
@@ -29,6 +30,13 @@ _HEADER_NAMES: Mapping[bytes, str] = {
 _HEADERS = frozenset(_HEADER_NAMES)
 _KEY_FILTER = "key"
 """The query parameter with which other servers select the messages that have one key."""
+_SHAPE_FILTER = re.compile(r"(where|columns|params)(\[.*)?|subset__.*", re.DOTALL)
+"""The query parameters with which Electric selects rows and columns. A proxy may rely on them for authorization."""
+_MAY_HAVE_FILTER = re.compile(rb"key|%|where|columns|params|subset__").search
+_NO_FILTERING = (
+    "is not supported: this server does not filter rows or columns, and every reader of a stream receives all of it; "
+    "route the rows to one stream per tenant instead"
+)
 _UNSUPPORTED = "is not supported on this route, and ignoring it would be unsafe; send the request without it"
 
 
@@ -50,9 +58,8 @@ class Conditions:
             for key, name in _HEADER_NAMES.items():
                 if key in headers:
                     self._check_header(method, name, headers[key])
-        # Most reads have a query. Parse it only if it can contain the filter, possibly percent-encoded.
-        # On bytes, ``find`` is much faster than ``in``, which first tries to use its operand as an integer.
-        if query and (method == "DELETE" or query.find(b"key") >= 0 or query.find(b"%") >= 0):
+        # Most reads have a query. Parse it only if it can contain a filter, possibly percent-encoded.
+        if query and (method == "DELETE" or _MAY_HAVE_FILTER(query)):
             for name, _ in parse_qsl(query.decode("latin-1"), keep_blank_values=True):
                 self._check_parameter(method, name)
 
@@ -69,6 +76,8 @@ class Conditions:
             raise BadRequest(name, "must be * on a write")
 
     def _check_parameter(self, method: str, name: str) -> None:
+        if _SHAPE_FILTER.fullmatch(name):
+            raise BadRequest(name, _NO_FILTERING)
         is_known = name == ACCESS_TOKEN_PARAMETER or name in self.delete_parameters
         # On other servers, a parameter can limit a DELETE to a part of the stream.
         if name == _KEY_FILTER or (method == "DELETE" and not is_known):

@@ -14,7 +14,14 @@ from durable_streams_cluster.storage.codecs import Proposal, Session, decode_pro
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams import state_machine
 from durable_streams_cluster.streams.append import apply_appends
-from durable_streams_cluster.streams.commands import Append, Command, Stamp, is_expensive_to_apply
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Command,
+    Create,
+    ReplaceMetadata,
+    Stamp,
+    is_expensive_to_apply,
+)
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
 from durable_streams_cluster.streams.view import DropStream, PutMeta, PutPath, Write
 
@@ -94,6 +101,8 @@ class Applier(Generic[W]):
                 outcomes.append(applied.outcome)
                 effects.changed_paths += applied.changed_paths
                 effects.listing_changes += _find_listing_changes(writes)
+                if writes and isinstance(group, Create | ReplaceMetadata) and group.user_metadata is not None:
+                    effects.metadata_changes.append((group.path, group.user_metadata))
                 expensive_count += is_expensive_to_apply(group)
             store.stage(effects.batch, writes)
             entry_writes += writes

@@ -69,6 +69,8 @@ class Effects(msgspec.Struct, Generic[W]):
     """Paths of the streams whose readers must be notified."""
     listing_changes: list[str] = []
     """Paths of the streams that were created or deleted."""
+    metadata_changes: list[tuple[str, str]] = []
+    """The path and the user metadata of each command that may have stored user metadata."""
     appended: AppendedRecords = {}
     """The records that ``batch`` adds, which readers at the tail receive directly."""
     state_replaced: bool = False

@@ -21,6 +21,7 @@
 - ``cold_reader``: downloads of the blocks that reads need from the bucket.
 - ``prefix_rewriter``: replacement of a stream's oldest records with compacted ones, for features that compact streams.
 - ``compaction_queue``: the scheduling of those compactions.
+- ``compaction_rule``: the selection of the streams that state compaction applies to.
 - ``scan``: incremental scans over many streams, or over one large stream.
 - ``background``: the runner of periodic and long-running tasks.
 

@@ -17,6 +17,7 @@ from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.notifier import AppendedRecords
+from durable_streams_cluster.service.compaction_rule import find_compaction_rule
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND, ProposalLimiter, StreamScanner
 from durable_streams_cluster.streams import packing
 from durable_streams_cluster.streams.commands import Pack
@@ -134,9 +135,11 @@ class StreamSelector:
             paths += (path for path in self._scanner.next_batch() if path not in self._queue)
         return dict.fromkeys(paths)
 
-    def is_eligible(self, path: str) -> bool:
+    def is_eligible(self, ref: StreamRef, meta: StreamMeta) -> bool:
         """Return False for an internal stream, and for one whose blocks state compaction would soon replace."""
-        return not path.startswith(RESERVED_PREFIX) and self._policies.for_path(path).compact_state is None
+        if meta.path.startswith(RESERVED_PREFIX):
+            return False
+        return find_compaction_rule(self._group.view, self._policies, ref, meta) is None
 
     def check_age(self, ref: StreamRef, meta: StreamMeta) -> tuple[int, bool]:
         """Return the cluster time (ms) before which records are due, and whether the stream has a newer record.
@@ -205,7 +208,7 @@ class Packer:
         if stream is None:
             return None
         ref, meta = stream
-        if not packing.is_packable(meta, min_bytes) or not self._selector.is_eligible(path):
+        if not packing.is_packable(meta, min_bytes) or not self._selector.is_eligible(ref, meta):
             return None
         before_ms, is_active = self._selector.check_age(ref, meta)
         return (yield from packing.build_pack(view, ref, meta, before_ms, min_bytes=min_bytes, only_full=is_active))

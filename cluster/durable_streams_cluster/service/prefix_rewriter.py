@@ -61,9 +61,9 @@ class PrefixRewriter:
                 events) in the replaced records:
 
                 * A position: the caller dropped tombstones. After the rewrite, the stream starts at this position.
-                * 0: ``records`` keeps the tombstones. The start is unchanged, and the tombstones keep their age, which
+                * 0: no tombstone has expired yet. The start is unchanged, and the tombstones keep their age, which
                   determines when they may be dropped.
-                * -1: there were no tombstones. The start is unchanged.
+                * -1: no expired tombstone could be dropped. The start is unchanged, and the age restarts.
 
         Returns:
             The size of the new prefix in bytes.
@@ -87,9 +87,10 @@ class PrefixRewriter:
             ref, Compact(path, ref.id, draft_id, tuple(part), upto, stored_ms, head, base_prefix_id), size
         )
         current = self._view.meta(ref)
-        if current is None or current.compacted_prefix is None or current.compacted_prefix.upto != upto:
+        prefix = current.compacted_prefix if current is not None else None
+        if prefix is None or prefix.id == base_prefix_id or prefix.upto != upto:
             raise OperationAborted("stream was forked or modified during the rewrite")
-        return current.compacted_prefix.size
+        return prefix.size
 
     def abort(self, path: str, ref: StreamRef) -> None:
         """Propose to discard the stream's unfinished draft, if it has one."""

@@ -20,6 +20,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.service.compaction_rule import find_compaction_rule
 from durable_streams_cluster.service.inherited import InheritedReader, SegmentLost
 from durable_streams_cluster.service.scan import (
     STREAMS_PER_ROUND,
@@ -91,9 +92,9 @@ class RetentionManager:
             Unavailable: The offset is in data that a fork inherits from a shard that does not answer.
             BlockMissing: The offset is in a block that must be downloaded first.
         """
-        if self._policies.for_path(command.path).compact_state is not None:
-            raise BadRequest("path", "has the compact-state policy, so a trim would lose rows; append delete events")
         view, offset = self._group.view, Offset(command.generation, command.before)
+        if find_compaction_rule(view, self._policies, ref, meta) is not None:
+            raise BadRequest("path", "has compact-state enabled, so a trim would lose rows; append delete events")
         compacted_upto = read.compacted_upto(view, ref, meta)
         if offset.position < meta.head:  # The data is gone already, which is a success if it was this stream's.
             status = read.classify_by_metadata(view, replace(meta, head=0), offset)

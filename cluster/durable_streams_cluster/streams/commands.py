@@ -258,7 +258,7 @@ class Compact(msgspec.Struct, frozen=True, array_like=True, tag=24):
     head: int = 0
     """In the last part, the stream's new head in bytes, if tombstones before it were dropped.
 
-    0 means that tombstones had to be retained, and -1 that there were none.
+    0 means that no tombstone had expired, and -1 that none of the expired ones could be dropped.
     """
     base_prefix_id: int = 0
     """ID of the compacted prefix that the draft was built from, or 0. The command is ignored if the ID is stale."""

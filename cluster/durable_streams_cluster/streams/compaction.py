@@ -9,11 +9,15 @@ which the store may reclaim (``storage.kv``).
 The leader decides which changes are superseded (``features.state.superseded``). Forks read their source's records, so
 neither a fork nor a stream with forks is compacted.
 
-A tombstone (a delete event) matters only to readers that resume from before it. It is dropped once it is old and all
-surviving records fit into the offset range after it. Those records move into that range, and the stream's head advances
-to the start of the range. A read before the new head fails, because its offset is gone. A reader that resumes after the
-new head may receive some changes twice, which is harmless. Without the move, the server could not distinguish a new
-reader halfway through the surviving records from one that paused at the same offset a week ago and missed a tombstone.
+A tombstone (a delete event) matters only to readers that resume from before it. It is dropped once it is old and the
+offset range after it has one position for each surviving record. Those records move into that range, and the stream's
+head advances to the start of the range.
+
+A read before the new head fails, because its offset is gone. A reader that resumes after the new head may receive some
+changes twice, which is harmless. Without the move, the server could not distinguish a new reader halfway through the
+surviving records from one that paused at the same offset a week ago and missed a tombstone.
+
+A prefix may end at the tail, provided that its last record does too: a read ends where its last record ends.
 """
 
 from collections.abc import Iterable
@@ -89,14 +93,19 @@ def apply_part(view: StreamView, ref: StreamRef, meta: StreamMeta, command: Comp
     if not command.upto:
         return (*writes, PutMeta(ref, replace(meta, draft=draft)))
     start = max(meta.freed, meta.own_start)
-    if meta.forks or meta.parent is not None or not start < command.upto < meta.tail:
+    reaches_tail = command.upto < meta.tail or (bool(command.records) and command.records[-1].end == meta.tail)
+    is_in_range = max(meta.freed, command.head) < command.upto and start <= command.upto <= meta.tail
+    if meta.forks or meta.parent is not None or not (is_in_range and reaches_tail):
         return (*writes, drop_prefix(ref, draft), PutMeta(ref, replace(meta, draft=None)))
-    if meta.compacted_prefix is not None:
-        writes.append(drop_prefix(ref, meta.compacted_prefix))
-    writes.append(DropRecords(ref, start, command.upto))
     tombstones_upto, tombstones_ms = command.upto, stamp.cluster_ms
-    if meta.compacted_prefix is not None and not command.head:
-        tombstones_upto, tombstones_ms = meta.compacted_prefix.tombstones_upto, meta.compacted_prefix.tombstones_ms
+    if (previous := meta.compacted_prefix) is not None:
+        writes.append(drop_prefix(ref, previous))
+        if previous.tombstones_upto and not command.head:
+            tombstones_upto, tombstones_ms = previous.tombstones_upto, previous.tombstones_ms
+        elif previous.tombstones_upto == command.upto:
+            tombstones_upto = 0  # Every tombstone has expired, so another compaction would drop nothing.
+    if start < command.upto:
+        writes.append(DropRecords(ref, start, command.upto))
     prefix = CompactedPrefix(draft.id, command.upto, draft.size, command.stored_ms, tombstones_upto, tombstones_ms)
     head = max(meta.head, command.head)
     return (*writes, PutMeta(ref, replace(meta, compacted_prefix=prefix, draft=None, head=head, freed=head)))

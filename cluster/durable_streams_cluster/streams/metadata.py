@@ -91,7 +91,10 @@ class CompactedPrefix(msgspec.Struct, frozen=True, array_like=True):
     stored_ms: int
     """A cluster time (ms) before which all replaced records were stored."""
     tombstones_upto: int = 0
-    """The byte position up to which the stream had been compacted at ``tombstones_ms``."""
+    """The byte position up to which the stream had been compacted at ``tombstones_ms``.
+
+    It is 0 if no tombstone is waiting to expire.
+    """
     tombstones_ms: int = 0
     """The cluster time (ms) from which the age of the tombstones before ``tombstones_upto`` is measured."""
 
@@ -341,7 +344,7 @@ class StreamMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
         assert self.ttl_s is None or self.expires_at_ms is None
         assert 0 <= self.freed <= self.head <= self.tail
         assert self.compacted_prefix is None or (
-            self.parent is None and self.freed < self.compacted_prefix.upto < self.tail
+            self.parent is None and self.freed < self.compacted_prefix.upto <= self.tail
         )
         assert not (self.gaps or self.pinned_upto) or self.forks
         edges = [max(self.freed, self.own_start) - 1, *(edge for gap in self.gaps for edge in (gap.after, gap.upto))]

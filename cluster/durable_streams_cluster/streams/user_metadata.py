@@ -2,15 +2,20 @@
 
 It is stored under its own key, because ``StreamMeta`` is rewritten on every append. ``StreamMeta`` holds only its size,
 which counts against the owner's quota. A stream that never had user metadata has no such key. A fork inherits none.
+
+The server interprets one key, ``compact-state`` (docs/guides/state.md#compact-one-stream).
 """
 
 from hashlib import blake2b
+from json import loads
 
 import msgspec
 
+from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.metadata import StreamRef
 
 EMPTY = "{}"
+COMPACT_STATE = "compact-state"
 
 
 class UserMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -48,6 +53,20 @@ class UserMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
         The initial object keeps matching, so that a client can repeat its original request after a replacement.
         """
         return json == self.json or _digest(json) == self.initial_digest
+
+
+def parse_compaction_request(json: str) -> offsets.Offset | None:
+    """Return None unless the metadata enables state compaction, and otherwise the offset to compact up to at once.
+
+    The value ``true`` enables compaction without such a request, so its offset is ``START``.
+    """
+    if COMPACT_STATE not in json:
+        return None
+    try:
+        value = loads(json)[COMPACT_STATE]
+        return offsets.START if value is True else offsets.parse(value)
+    except (ValueError, TypeError, KeyError, RecursionError):  # Authorization passes text that is not validated yet.
+        return None
 
 
 def _digest(json: str) -> bytes:

@@ -140,7 +140,7 @@ async def test_state_is_validated_compacted_and_materialized() -> None:
         for scan in nodes[1].features.leader_tasks.values():
             await scan()
         await asyncio.sleep(1)
-        assert len(json.loads((await nodes[2].request(f"GET {url}?offset=-1")).body)) == 2
+        assert len(json.loads((await nodes[2].request(f"GET {url}?offset=-1")).body)) == 1
         (row,) = json.loads((await nodes[2].request(f"GET {url}?view=state")).body)
         assert row["value"]["n"] == 39
 

@@ -88,6 +88,15 @@ async def test_fork_requires_read_scope_on_source() -> None:
         await node.stub.Create(request, metadata=token_metadata("create:b", "read:a"))
 
 
+async def test_enabling_compaction_requires_delete_scope() -> None:
+    async with grpc_node(authenticator=make_authenticator()) as node:
+        await node.world.streams.submit(create("a"))
+        request = pb.ReplaceMetadataRequest(path="a", metadata=' { "compact-state" : true }')
+        with pytest.raises(AioRpcError, match="required scope: delete:a"):
+            await node.stub.ReplaceMetadata(request, metadata=token_metadata("append:a"))
+        await node.stub.ReplaceMetadata(request, metadata=token_metadata("append+delete:a"))
+
+
 async def test_internal_streams_require_explicit_scope() -> None:
     async with grpc_node(authenticator=make_authenticator()) as node:
         request = pb.CreateRequest(path="__ds/proxy/1", content_type="text/plain")

@@ -243,3 +243,12 @@ async def test_listing_names_fork_source_only_if_caller_may_list_it(scope: str, 
     [fork] = json.loads(listing.body)["streams"]
     assert fork.get("forkedFrom") == source
     assert "forkOffset" in fork
+
+
+async def test_enabling_compaction_of_existing_stream_requires_delete_scope() -> None:
+    server = AuthenticatedApp(await start_node())
+    target = '/v1/stream/s\nstream-metadata: {"compact-state":true}'
+    assert (await server.request(f"PUT {target}", "create:s")).status == 201
+    assert (await server.request(f"PATCH {target}", "append:s")).status == 403
+    assert (await server.request(f"PATCH {target}", "append+delete:s")).status == 204
+    assert (await server.request(f"PATCH {target.replace('true', 'false')}", "append:s")).status == 204

@@ -217,3 +217,8 @@ def test_connection_cursor_follows_clock_and_never_decreases() -> None:
 
 def test_empty_page_requires_revalidation() -> None:
     assert cache_control(page(records=[])) == b"no-cache"
+
+
+def test_compaction_changes_etag_only_of_compacted_pages() -> None:
+    assert len({caching.etag(page(compacted_upto=position)) for position in (0, 2, 3)}) == 3
+    assert caching.etag(page(start=Offset(1, 2), compacted_upto=2)) == caching.etag(page(start=Offset(1, 2)))

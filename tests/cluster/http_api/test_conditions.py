@@ -52,6 +52,23 @@ async def test_rejects_key_filter(parameter: str) -> None:
     assert await find_accepted(parameter=parameter) == set()
 
 
-@pytest.mark.parametrize("parameter", ["monkey=key", "up_to"])
+@pytest.mark.parametrize(
+    "parameter", ["where=a", "columns=a", "params={}", "params[1]=a", "where%5Ba%5D=1", "subset__where=a", "%77here"]
+)
+async def test_rejects_row_and_column_filters(parameter: str) -> None:
+    assert await find_accepted(parameter=parameter) == set()
+
+
+@pytest.mark.parametrize("query", ["offset=-1", "offset=-1&live=long-poll", "offset=now&live=sse", "view=state"])
+async def test_explains_rejected_filter_in_every_read_mode(query: str) -> None:
+    server = AuthenticatedYjsApp(await start_node())
+    await server.request(f"PUT {STREAM}", "all:*")
+    response = await server.request(f"GET {STREAM}?{query}&where=org%3D1", "all:*")
+    assert response.status == 400
+    assert b"does not filter rows or columns" in response.body
+    assert b"one stream per tenant" in response.body
+
+
+@pytest.mark.parametrize("parameter", ["monkey=key", "up_to", "somewhere=columns", "whereabouts"])
 async def test_rejects_unknown_parameter_only_on_delete(parameter: str) -> None:
     assert await find_accepted(parameter=parameter) == {line for line in REQUESTS if not line.startswith("DELETE")}

@@ -5,6 +5,7 @@ from collections.abc import Generator
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.prefix_policies import parse_policies
@@ -69,6 +70,19 @@ async def test_scan_finds_old_streams_except_small_and_compacted_ones() -> None:
     await asyncio.sleep(AGE_S + 1)
     await new_packer(world, "state/ compact-state=1MiB").run_round()
     assert [count_packed(world, path) for path in counts] == [10, 0, 0]
+
+
+async def test_skips_json_stream_whose_metadata_enables_compaction() -> None:
+    world = await start_node()
+    for path, content_type in (("json", "application/json"), ("text", "text/plain")):
+        await world.streams.submit(
+            structs.replace(create(path), content_type=content_type, user_metadata='{"compact-state":true}')
+        )
+        for _ in range(10):
+            await world.streams.submit(structs.replace(append(path, b'"%b"' % BODY[2:]), content_type=content_type))
+    await asyncio.sleep(AGE_S + 1)
+    await new_packer(world).run_round()
+    assert [count_packed(world, path) for path in ("json", "text")] == [0, 10]
 
 
 async def test_queue_packs_only_full_blocks_until_stream_is_idle(monkeypatch: pytest.MonkeyPatch) -> None:

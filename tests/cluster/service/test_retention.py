@@ -316,7 +316,7 @@ async def test_client_cannot_trim_compacted_state() -> None:
     for command in (create("s"), append("s", b"ab"), append("s", b"cd"), append("s", b"ef"), create("state/s")):
         await world.streams.submit(command)
     await world.driver.group.propose(Compact("s", 1, 0, (CompactedRecord(4, b"cd"),), 4), 0)
-    with pytest.raises(BadRequest, match="compact-state policy"):
+    with pytest.raises(BadRequest, match="compact-state enabled"):
         await world.streams.submit(Trim("state/s", None, 0))
     with pytest.raises(BadRequest, match="inside compacted data"):
         await world.streams.submit(Trim("s", None, 2, generation=1))

@@ -200,16 +200,14 @@ class StreamsMachine(RuleBasedStateMachine):
             return
         self.append_batch(path, [b"some", b"more"])
         ref, meta = self.machine.lookup(path)
-        candidates = [
-            end for end in existing.offsets if max(existing.compacted_upto, existing.head) < end < len(existing.data)
-        ]
+        candidates = [end for end in existing.offsets if existing.head < end and existing.compacted_upto <= end]
         choice = sorted(candidates if candidates and pick % 4 else [-1, *existing.offsets])
         upto = choice[pick % len(choice)]
         head = last_end = existing.compacted_upto if moves else 0
         records = list[c.CompactedRecord]()
         for (end, body), keep in zip(existing.appends(), cycle(keeps)):
             if keep and existing.head < end <= upto:
-                last_end = max(end, last_end + len(body[-keep:]))
+                last_end = max(end, last_end + 1)
                 records.append(c.CompactedRecord(last_end, body[-keep:]))
         if last_end > upto:
             return
@@ -224,7 +222,8 @@ class StreamsMachine(RuleBasedStateMachine):
             c.Compact(path, ref.id, draft, tuple(records[pick % 4 :]), upto, 1, head, meta.compacted_prefix_id)
         )
         is_compactable = not (existing.deleted or existing.forks or existing.source)
-        if is_compactable and max(existing.compacted_upto, existing.head) < upto < len(existing.data):
+        reaches_tail = upto < len(existing.data) or upto in [record.end for record in records[pick % 4 :]]
+        if is_compactable and upto in candidates and head < upto and reaches_tail:
             existing.compacted, existing.compacted_upto = [(record.end, record.body) for record in records], upto
             existing.head = max(existing.head, head)
             assert self.machine.lookup(path)[1].draft is None

@@ -4,7 +4,7 @@
 - ``materialize``: event validation, and the rows that a sequence of events produces.
 - ``routes``, ``openapi``: the ``?view=state`` read view, and its description.
 - ``superseded``: detection of events that later events make redundant.
-- ``compactor``: the leader task that removes those events (the ``compact-state`` policy).
+- ``compactor``: the leader task that removes those events (the ``compact-state`` policy or metadata key).
 
 Without this feature, a node accepts both policies but does not enforce them. See ``features`` for the import rules.
 """

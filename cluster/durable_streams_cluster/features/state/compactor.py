@@ -1,28 +1,29 @@
-"""Compaction of state streams (Durable State) that have the ``compact-state`` policy.
+"""Compaction of state streams (Durable State) that have the ``compact-state`` policy or metadata key.
 
 The leader yields frequently to other work while it compacts a stream. It first indexes the uncompacted events
 that are at least a minute old, as far as the index fits in memory. It then rewrites the prefix of the stream up to that
-point without the superseded events (``streams.compaction``).
-
-A stream is compacted when its new data is at least as large as its compacted prefix, so each event is rewritten about
-twice on average.
+point without the superseded events (``streams.compaction``). See docs/design/storage.md#state-compaction.
 """
 
 import asyncio
 import logging
+import secrets
 from collections import OrderedDict
 from collections.abc import AsyncIterator
 from functools import partial
+from itertools import islice
 
-from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.limits import MIB, RESERVED_PREFIX
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.state.superseded import SupersededIndex
 from durable_streams_cluster.service.cold_reader import ColdReader
-from durable_streams_cluster.service.compaction_queue import CompactionQueue
+from durable_streams_cluster.service.compaction_queue import CompactionQueue, data_bytes_before
+from durable_streams_cluster.service.compaction_rule import CompactionRule, find_compaction_rule
 from durable_streams_cluster.service.prefix_rewriter import PrefixRewriter
 from durable_streams_cluster.service.scan import (
     PAUSE_S,
+    STREAMS_PER_ROUND,
     OperationAborted,
     StreamScanner,
     is_stored_data_unchanged,
@@ -34,13 +35,15 @@ from durable_streams_cluster.storage.stream_reader import StreamReader, WholeExt
 from durable_streams_cluster.streams import compaction, read, retention, seek
 from durable_streams_cluster.streams.commands import CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.user_metadata import parse_compaction_request
 from durable_streams_cluster.streams.view import RecordTime
 
 MIN_EVENT_AGE_MS = 60_000
 """Minimum age of an event before it is compacted, so that a client that waits for its own write still sees it."""
-MAX_INDEX_BYTES = 32 * MIB
-"""Memory budget for the index of one compaction. It holds on the order of 100,000 rows."""
-MAX_DEFERRED_STREAMS = 10_000
+MAX_INDEX_BYTES = 64 * MIB
+"""Memory budget for the index of one compaction. It holds two million changed rows; more need several compactions."""
+ACTIVE_GROWTH, IDLE_GROWTH = 0.5, 0.1
+"""The new data that triggers a compaction, relative to the compacted prefix, for an active and for an idle stream."""
 YIELD_EVERY = 50
 """Number of streams to check before yielding to the event loop."""
 
@@ -52,14 +55,9 @@ def _is_compactable(meta: StreamMeta) -> bool:
     return meta.is_json and not meta.forks and meta.parent is None and meta.head < meta.tail
 
 
-def _uncompacted_bytes(meta: StreamMeta, upto: int) -> int:
-    """Return the number of bytes before position ``upto`` that have not been compacted yet."""
-    return upto - max(meta.head, meta.own_start)
-
-
-def _compacted_bytes(meta: StreamMeta) -> int:
-    """Return the size of the prefix that the previous compaction produced."""
-    return meta.compacted_prefix.size if meta.compacted_prefix is not None else 0
+def _uncompacted_start(meta: StreamMeta) -> int:
+    """Return the byte position at which the uncompacted data starts."""
+    return max(meta.head, meta.own_start)
 
 
 class _PrefixBuilder:
@@ -67,15 +65,8 @@ class _PrefixBuilder:
 
     def __init__(self, view: StreamReader, cold: ColdReader, ref: StreamRef, meta: StreamMeta) -> None:
         self._view, self._cold, self._ref, self._meta = view, cold, ref, meta
-        self._uncompacted_start = max(meta.head, meta.own_start)
-        """Byte position at which the uncompacted data starts."""
-        self._index = SupersededIndex()
-        self._can_move_records = True
-        """Whether the records of the current pass can safely move to later positions.
-
-        A reader between the old and the new position of a record reads it twice. That is harmless for change events,
-        but not for other messages.
-        """
+        self._uncompacted_start = _uncompacted_start(meta)
+        self._index = SupersededIndex(secrets.token_bytes(16))
 
     async def build_index(self, upto: int) -> int:
         """Index the uncompacted events up to byte position ``upto``. Return the position reached within the budget."""
@@ -89,18 +80,26 @@ class _PrefixBuilder:
         return upto
 
     async def choose_head(self, expired_upto: int, upto: int) -> int:
-        """Decide whether the deletions before byte position ``expired_upto`` can be dropped.
+        """Decide which of the deletions before byte position ``expired_upto`` can be dropped.
 
         Returns:
-            The value for ``Compact.head``: ``expired_upto`` if deletions are dropped and the stream now starts there, 0
-            if they must be kept, or -1 if there are none.
+            The value for ``Compact.head``: the position up to which deletions are dropped and at which the stream now
+            starts, 0 if none has expired, or -1 if none can be dropped.
         """
         if not expired_upto:
             return 0
-        async for record in self.surviving_records(expired_upto, upto):
-            if record.end > upto or not self._can_move_records:
-                return 0
-        return expired_upto if self._index.has_dropped_deletion else -1
+        count, limit, first_deletion_end = 0, upto, upto
+        async for record in self.surviving_records(0, upto):
+            count += 1
+            if self._index.has_deletion:
+                first_deletion_end = min(first_deletion_end, record.end)
+            if self._index.has_non_event:
+                # A reader between the old and the new position of a record reads it twice, which is harmless only for
+                # events. The message may also be a change that is too large to decode, so later deletions must stay.
+                limit = record.end
+                break
+        head = min(expired_upto, limit - count)  # Each record needs its own position after the head.
+        return head if first_deletion_end <= head else -1
 
     async def surviving_records(self, head: int, upto: int) -> AsyncIterator[CompactedRecord]:
         """Yield the surviving messages of each append up to byte position ``upto``.
@@ -108,7 +107,6 @@ class _PrefixBuilder:
         If ``head`` is not 0, deletions before it are dropped and the surviving records are placed after it.
         """
         self._index.start_pass(head)
-        self._can_move_records = True
         new_end = head
         record: RecordTime | None = None
         async for end, body in scan_appends(self._view, self._ref, self._meta, self._meta.head, upto, self._cold):
@@ -117,8 +115,7 @@ class _PrefixBuilder:
                 if surviving is None:
                     await asyncio.sleep(PAUSE_S)
             if surviving:
-                new_end = max(end, new_end + len(surviving))
-                self._can_move_records = self._can_move_records and (new_end == end or not self._index.has_non_event)
+                new_end = max(end, new_end + 1)
                 if record is None or record.end < end:  # The appends of one record have the same time.
                     record = await self._find_record(end)
                 yield CompactedRecord(new_end, surviving, record.wall_ms)
@@ -143,44 +140,81 @@ class StateCompactor:
         self._view = self._group.view
         self._rewriter = PrefixRewriter(group)
         self._scanner = StreamScanner(self._view, policies.compaction_prefixes)
-        self._min_tails: OrderedDict[StreamRef, int] = OrderedDict()
-        """Streams to skip until their tail reaches a position, in bytes."""
+        self._candidates: OrderedDict[str, None] = OrderedDict()
+        """The paths whose user metadata may enable compaction, in the order in which they are checked."""
+        self._discover_after: str | None = ""
+        """The path after which the search for candidates continues, or None if all candidates are known."""
         self.queue = CompactionQueue("state-compaction", group, self._compact_if_due)
+        group.notifier.subscribe_to_metadata(self._on_metadata)
+        group.notifier.subscribe_to_resets(self._restart_discovery)
+
+    def _on_metadata(self, path: str, user_metadata: str) -> None:
+        if parse_compaction_request(user_metadata) is None:
+            return
+        if self._group.is_leader:
+            self._candidates[path] = None
+            self.queue.add(path)
+        else:
+            self._restart_discovery()  # A follower keeps no list, because only the scan removes paths from it.
+
+    def _restart_discovery(self) -> None:
+        self._discover_after = ""
+
+    def _next_batch(self) -> list[str]:
+        """Return the next paths under the policies' prefixes, among the candidates and, once, among all streams."""
+        paths = [*self._scanner.next_batch(), *islice(self._candidates, STREAMS_PER_ROUND)]
+        if self._discover_after is not None:
+            discovered = self._view.paths("", self._discover_after, STREAMS_PER_ROUND)
+            self._discover_after = discovered[-1] if len(discovered) == STREAMS_PER_ROUND else None
+            paths += discovered
+        return paths
 
     async def scan(self) -> None:
         """Check the next batch of streams and queue those that are due."""
-        for count, path in enumerate(self._scanner.next_batch(), 1):
-            ref = self._view.find(path)
-            meta = self._view.meta(ref) if ref is not None else None
-            if ref is not None and meta is not None and (meta.draft is not None or self._is_due(path, ref, meta)):
-                self.queue.add(path)
+        for count, path in enumerate(dict.fromkeys(self._next_batch()), 1):
+            self._check(path)
             if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
 
-    def _min_bytes(self, path: str, meta: StreamMeta) -> int:
-        """Return the amount of uncompacted data that triggers a compaction."""
-        return max(self._policies.for_path(path).compact_state or 0, _compacted_bytes(meta))
+    def _check(self, path: str) -> None:
+        """Queue a stream if it is due or has an unfinished compaction, and update the candidates."""
+        ref = self._view.find(path)
+        meta = self._view.meta(ref) if ref is not None else None
+        # The draft of an internal stream belongs to the compactor of another feature.
+        if ref is None or meta is None or path.startswith(RESERVED_PREFIX):
+            self._candidates.pop(path, None)
+            return
+        rule = find_compaction_rule(self._view, self._policies, ref, meta)
+        if meta.draft is not None or (rule is not None and self._is_due(meta, rule, meta.tail)):
+            self.queue.add(path)
+        if (rule is not None and meta.user_metadata_bytes) or meta.draft is not None:
+            self._candidates[path] = None
+            self._candidates.move_to_end(path)
+        else:
+            self._candidates.pop(path, None)
 
-    def _is_due(self, path: str, ref: StreamRef, meta: StreamMeta) -> bool:
-        return (
-            self._policies.for_path(path).compact_state is not None
-            and _is_compactable(meta)
-            and meta.tail >= self._min_tails.get(ref, 0)
-            and _uncompacted_bytes(meta, meta.tail) >= self._min_bytes(path, meta)
-        )
+    def _is_due(self, meta: StreamMeta, rule: CompactionRule, upto: int) -> bool:
+        """Return whether the stream should be compacted, if that is possible up to byte position ``upto``."""
+        if not _is_compactable(meta):
+            return False
+        prefix, start = meta.compacted_prefix, _uncompacted_start(meta)
+        if start < rule.requested_upto or compaction.tombstone_horizon(prefix, self._group.cluster_time_ms()):
+            return True
+        is_idle = self._group.wall_ms() - meta.appended_wall_ms > MIN_EVENT_AGE_MS
+        growth = IDLE_GROWTH if is_idle else ACTIVE_GROWTH
+        return upto - start >= max(1, rule.min_bytes, growth * prefix.size if prefix is not None else 0)
 
     async def _compact_if_due(self, path: str, ref: StreamRef, meta: StreamMeta) -> None:
-        if self._is_due(path, ref, meta):
-            before_ms = self._group.cluster_time_ms() - MIN_EVENT_AGE_MS
-            await self._compact(path, ref, meta, self._min_bytes(path, meta), before_ms)
-        else:
-            self._rewriter.abort(path, ref)  # Discard the unfinished compaction of an earlier leader.
-
-    def _defer(self, ref: StreamRef, min_tail: int) -> None:
-        self._min_tails.pop(ref, None)
-        if len(self._min_tails) >= MAX_DEFERRED_STREAMS:
-            self._min_tails.popitem(last=False)
-        self._min_tails[ref] = min_tail
+        rule = find_compaction_rule(self._view, self._policies, ref, meta)
+        if rule is not None and self._is_due(meta, rule, meta.tail):
+            stored_ms = self._group.cluster_time_ms() - MIN_EVENT_AGE_MS
+            upto = max(_uncompacted_start(meta), await self._find_age_cutoff(ref, meta, stored_ms))
+            if upto < rule.requested_upto:
+                upto, stored_ms = await self._round_up(ref, meta, rule.requested_upto), stored_ms + MIN_EVENT_AGE_MS
+            if self._is_due(meta, rule, upto):
+                await self._compact(path, ref, meta, upto, stored_ms)
+                return
+        self._rewriter.abort(path, ref)  # Discard the unfinished compaction of an earlier leader.
 
     async def _find_age_cutoff(self, ref: StreamRef, meta: StreamMeta, before_ms: int) -> int:
         """Return the end position of the appends that were stored before ``before_ms``. It may be the tail."""
@@ -190,32 +224,23 @@ class StateCompactor:
             raise OperationAborted("stream was deleted or trimmed")
         return position
 
-    async def _compact(self, path: str, ref: StreamRef, meta: StreamMeta, min_bytes: int, before_ms: int) -> None:
-        """Compact a stream if at least ``min_bytes`` of its uncompacted data were stored before ``before_ms``."""
-        age_cutoff = upto = await self._find_age_cutoff(ref, meta, before_ms)
-        if upto == meta.tail:
-            find_last = partial(retention.last_append_start, self._view, ref, meta)  # It is never compacted.
-            upto = await read_unchanged(self._view, self._cold, ref, meta, find_last)
-        if _uncompacted_bytes(meta, upto) < min_bytes:
-            if age_cutoff == meta.tail:
-                self._defer(ref, meta.tail + 1)  # Checking again is pointless until the stream grows.
-            return
+    async def _round_up(self, ref: StreamRef, meta: StreamMeta, position: int) -> int:
+        """Return the first append boundary at or after the uncompacted byte ``position``."""
+        find_end = partial(self._view.end_and_time, ref, position - 1)
+        end_and_time = await read_unchanged(self._view, self._cold, ref, meta, find_end)
+        assert end_and_time is not None, "the records must reach the tail"
+        return end_and_time[0]
+
+    async def _compact(self, path: str, ref: StreamRef, meta: StreamMeta, upto: int, stored_ms: int) -> None:
+        """Compact a stream up to byte position ``upto``, or as far as the index fits in memory."""
         builder = _PrefixBuilder(self._view, self._cold, ref, meta)
         upto = await builder.build_index(upto)
-        if _uncompacted_bytes(meta, upto) < _compacted_bytes(meta):
-            log.warning(
-                "stream has too many rows to compact; see compact-state in docs/guides/state.md",
-                extra={"fields": {"path": path}},
-            )
-            self._defer(ref, meta.tail + _compacted_bytes(meta))
-            return
-        head = await builder.choose_head(
-            compaction.tombstone_horizon(meta.compacted_prefix, before_ms + MIN_EVENT_AGE_MS), upto
-        )
+        expired_upto = compaction.tombstone_horizon(meta.compacted_prefix, self._group.cluster_time_ms())
+        head = await builder.choose_head(expired_upto, upto)
         size = await self._rewriter.rewrite(
-            path, ref, meta, builder.surviving_records(max(head, 0), upto), upto, before_ms, head
+            path, ref, meta, builder.surviving_records(max(head, 0), upto), upto, stored_ms, head
         )
         log.info(
             "compacted state stream",
-            extra={"fields": {"path": path, "bytes_before": upto - meta.head, "bytes_after": size}},
+            extra={"fields": {"path": path, "bytes_before": data_bytes_before(meta, upto), "bytes_after": size}},
         )

@@ -62,7 +62,7 @@ class StateView:
             with contextlib.suppress(_HistoryTooLargeError):
                 async with self._queue.permit(max_bytes):
                     return await self._read(path, until, max_bytes)
-        message = f"needs more than {MAX_HISTORY_BYTES // MIB} MiB of history; enable the compact-state policy"
+        message = f"needs more than {MAX_HISTORY_BYTES // MIB} MiB of history; enable compact-state"
         raise BadRequest("view", message, "too_large")
 
     async def _read(self, path: str, until: Offset | None, max_bytes: int) -> Response:

@@ -9,10 +9,11 @@ A newer event for the same row is not enough. In the sequence ``{a}``, ``{b}``, 
 superseded. Dropping the second would lose the field ``b``.
 """
 
+import struct
 from collections.abc import Iterator
+from hashlib import blake2b
 
 from durable_streams_cluster.features.state.materialize import (
-    MAX_LENIENT_BYTES,
     Event,
     EventTooLargeError,
     parse_event,
@@ -21,18 +22,46 @@ from durable_streams_cluster.features.state.materialize import (
 from durable_streams_cluster.streams.json_mode import iter_message_batches
 
 FieldNames = frozenset[str]
-_RowHistory = tuple[int, tuple[tuple[int, FieldNames], ...]]
-"""History of one row.
+_Entry = tuple[bytes, int, int]
+"""An event that is not superseded: the digest of its row, its sequence number, and the ID of its field names."""
 
-The first element is the sequence number of its last deletion, or -1. The second lists the later changes that are not
-superseded, as pairs of a sequence number and field names.
-"""
-
-_EMPTY_HISTORY: _RowHistory = (-1, ())
+_ENTRY = struct.Struct("<16sQI")
+_DELETION = 0
+"""The ID that takes the place of the field names in the entry of a deletion."""
 MAX_CHANGES_PER_ROW = 64
 """Number of recent changes tracked per row. An event that only an untracked change supersedes is kept."""
-ROW_BYTES, CHANGE_BYTES = 250, 100
-"""Estimated memory use of a row and of a change, excluding names."""
+NAMES_BYTES = 400
+"""Estimated memory use of a set of field names, excluding the names."""
+
+
+class _EntryTable:
+    """A hash table of packed entries. It needs a tenth of the memory that Python objects would.
+
+    The entries of a row are adjacent in their bucket. Rows are identified only by a salted 128-bit digest. Among a
+    billion rows, the probability of any collision is below 1e-20, and a writer cannot provoke one without the salt.
+    """
+
+    def __init__(self) -> None:
+        self._buckets: dict[bytes, bytearray] = {}
+        self.size_bytes = 0
+        """The size of the entries. The buckets add at most 10 MiB."""
+
+    def get(self, digest: bytes) -> list[_Entry]:
+        """Return the entries of a row, oldest first."""
+        bucket = self._buckets.get(digest[:2], b"")
+        return list(_ENTRY.iter_unpack(bucket[_find_entries(bucket, digest)]))
+
+    def put(self, digest: bytes, entries: list[_Entry]) -> None:
+        """Replace the entries of a row."""
+        bucket = self._buckets.setdefault(digest[:2], bytearray())
+        self.size_bytes -= len(bucket)
+        bucket[_find_entries(bucket, digest)] = b"".join([_ENTRY.pack(*entry) for entry in entries])
+        self.size_bytes += len(bucket)
+
+
+def _find_entries(bucket: bytes | bytearray, digest: bytes) -> slice:
+    start = bucket.find(digest)
+    return slice(0, 0) if start < 0 else slice(start, bucket.rfind(digest) + _ENTRY.size)
 
 
 class SupersededIndex:
@@ -41,21 +70,28 @@ class SupersededIndex:
     First add each append of the range to the index. Then start a pass and filter the appends in stream order.
     """
 
-    def __init__(self) -> None:
-        self._rows: dict[str, _RowHistory] = {}
-        self._interned_names: dict[tuple[str, ...], FieldNames] = {}
-        """Interned sets of field names. Most events share one of a few shapes."""
+    def __init__(self, salt: bytes) -> None:
+        """Create an empty index. ``salt`` is up to 16 bytes that writers cannot predict."""
+        self._salt = salt
+        self._table = _EntryTable()
+        self._names: list[FieldNames] = [frozenset()]
+        """The sets of field names, by ID. Most events share one of a few sets."""
+        self._names_ids: dict[FieldNames, int] = {}
+        self._names_bytes = 0
         self._last_reset_seq = -1
         self._indexed_count = 0
         """Number of indexed messages. Their sequence numbers start at 1; all messages before the range have 0."""
         self._filtered_count = 0
         self._expired_upto = 0
-        self.size_bytes = 0
-        """Estimated memory use of the index, in bytes."""
-        self.has_dropped_deletion = False
-        """Whether the current pass has dropped an expired deletion."""
+        self.has_deletion = False
+        """Whether the last filtered append contains a deletion or a reset that is not superseded."""
         self.has_non_event = False
         """Whether the last filtered append contains a message that is not an event."""
+
+    @property
+    def size_bytes(self) -> int:
+        """Estimated memory use of the index, in bytes."""
+        return self._table.size_bytes + self._names_bytes
 
     def add(self, body: bytes) -> Iterator[None]:
         """Index the next append, yielding between batches so that the caller can pause."""
@@ -72,25 +108,33 @@ class SupersededIndex:
         if event.headers.operation is None:
             if event.headers.control == "reset":
                 self._last_reset_seq = seq
-                self._rows, self.size_bytes = {}, 0
+                self._table = _EntryTable()
             return
-        key = _row_key(event)
-        deleted_seq, changes = previous = self._rows.get(key, _EMPTY_HISTORY)
+        digest = self._digest_row(event)
         if event.headers.operation == "delete":
-            history: _RowHistory = (seq, ())
-        elif (field_names := self._field_names(event)) is not None:
-            kept = [change for change in changes if not change[1] <= field_names]
-            history = (deleted_seq, (*kept[1 - MAX_CHANGES_PER_ROW :], (seq, field_names)))
-        else:
-            history = previous
-        self._rows[key] = history
-        self.size_bytes += CHANGE_BYTES * (len(history[1]) - len(changes))
-        if previous is _EMPTY_HISTORY:
-            self.size_bytes += ROW_BYTES + len(key)
+            self._table.put(digest, [(digest, seq, _DELETION)])
+        elif (names := _field_names(event)) is not None:
+            kept = [
+                entry for entry in self._table.get(digest) if entry[2] == _DELETION or self._names[entry[2]] - names
+            ]
+            del kept[1 : 1 - MAX_CHANGES_PER_ROW]  # The first entry stays, because it may be a deletion.
+            self._table.put(digest, [*kept, (digest, seq, self._intern(names))])
+
+    def _digest_row(self, event: Event) -> bytes:
+        row = f"{len(event.type)} {event.type}{event.key}".encode(errors="surrogatepass")
+        return blake2b(row, digest_size=16, salt=self._salt).digest()
+
+    def _intern(self, names: FieldNames) -> int:
+        """Return the ID of a set of field names."""
+        if names not in self._names_ids:
+            self._names_ids[names] = len(self._names)
+            self._names.append(names)
+            self._names_bytes += NAMES_BYTES + 100 * len(names) + sum(map(len, names))
+        return self._names_ids[names]
 
     def start_pass(self, expired_upto: int) -> None:
         """Start a filtering pass that also drops the deletions up to byte position ``expired_upto``."""
-        self._filtered_count, self._expired_upto, self.has_dropped_deletion = 0, expired_upto, False
+        self._filtered_count, self._expired_upto = 0, expired_upto
 
     def filter_append(self, end: int, body: bytes, *, is_indexed: bool) -> Iterator[bytes | None]:
         """Remove the superseded events from an append.
@@ -105,7 +149,7 @@ class SupersededIndex:
             None between batches, so that the caller can pause, and finally the remaining messages.
         """
         parts: list[bytes] = []
-        is_changed = self.has_non_event = False
+        is_changed = self.has_deletion = self.has_non_event = False
         for batch_index, batch in enumerate(iter_message_batches(body)):
             if batch_index:
                 yield None
@@ -124,9 +168,6 @@ class SupersededIndex:
         event = _try_parse_event(message)
         if event is None:
             self.has_non_event = True
-            if len(message) > MAX_LENIENT_BYTES:
-                # Clients may read this message as a change. Dropping a later deletion would then restore its row.
-                self._expired_upto = 0
             return False
         operation = event.headers.operation
         if operation is None:
@@ -134,40 +175,31 @@ class SupersededIndex:
             return is_reset and (seq < self._last_reset_seq or self._drop_if_expired(end))
         if seq < self._last_reset_seq:
             return True
-        deleted_seq, changes = self._rows.get(_row_key(event), _EMPTY_HISTORY)
-        if operation == "delete":
-            return seq < deleted_seq or self._drop_if_expired(end)
-        if seq <= deleted_seq:
+        later_ids = [names_id for _, other_seq, names_id in self._table.get(self._digest_row(event)) if other_seq > seq]
+        if _DELETION in later_ids:
             return True
-        if not changes or changes[-1][0] <= seq:
-            return False
-        field_names = self._field_names(event)
-        return field_names is not None and any(
-            change_seq > seq and field_names <= change_fields for change_seq, change_fields in changes
-        )
+        if operation == "delete":
+            return self._drop_if_expired(end)
+        names = _field_names(event) if later_ids else None
+        return names is not None and any(names <= self._names[names_id] for names_id in later_ids)
 
     def _drop_if_expired(self, end: int) -> bool:
-        """Return whether a deletion in the append that ends at ``end`` has expired, and record it if so."""
-        self.has_dropped_deletion = self.has_dropped_deletion or end <= self._expired_upto
+        """Record a deletion in the append that ends at ``end``, and return whether it has expired."""
+        self.has_deletion = True
         return end <= self._expired_upto
 
-    def _field_names(self, event: Event) -> FieldNames | None:
-        """Return the names of the fields that a change sets, or None if they cannot be determined.
 
-        A change without field names supersedes nothing, and is kept until its row is deleted or reset.
-        """
-        try:
-            fields = parse_fields(event.value)
-        except EventTooLargeError:
-            return None
-        if fields is None:
-            return None  # A value that is not an object replaces the whole row, so it cannot be compared by field.
-        names = tuple(fields)
-        interned = self._interned_names.get(names)
-        if interned is None:
-            interned = self._interned_names[names] = frozenset(names)
-            self.size_bytes += ROW_BYTES + sum(50 + len(name) for name in names)
-        return interned
+def _field_names(event: Event) -> FieldNames | None:
+    """Return the names of the fields that a change sets, or None if they cannot be determined.
+
+    A change without field names supersedes nothing, and is kept until its row is deleted or reset.
+    """
+    try:
+        fields = parse_fields(event.value)
+    except EventTooLargeError:
+        return None
+    # A value that is not an object replaces the whole row, so it cannot be compared by field.
+    return None if fields is None else frozenset(fields)
 
 
 def _try_parse_event(message: bytes) -> Event | None:
@@ -176,7 +208,3 @@ def _try_parse_event(message: bytes) -> Event | None:
         return parse_event(message)
     except EventTooLargeError:
         return None
-
-
-def _row_key(event: Event) -> str:
-    return f"{len(event.type)} {event.type}{event.key}"

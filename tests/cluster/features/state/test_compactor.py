@@ -18,14 +18,13 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.features.state import compactor
-from durable_streams_cluster.features.state.materialize import MaterializedRows
+from durable_streams_cluster.features.state.materialize import MAX_LENIENT_BYTES, MaterializedRows
 from durable_streams_cluster.features.state.wiring import validate_events
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service import local, prefix_rewriter, scan
 from durable_streams_cluster.storage.kv import ColumnFamily
-from durable_streams_cluster.streams import retention
-from durable_streams_cluster.streams.commands import Append, Delete, Fork
+from durable_streams_cluster.streams.commands import Append, Compact, Delete, Fork, ReplaceMetadata, Trim
 from durable_streams_cluster.streams.compaction import TOMBSTONE_RETENTION_MS
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.offsets import START, Offset
@@ -125,10 +124,10 @@ async def test_drops_superseded_events_and_keeps_offsets_valid(is_packed: bool) 
             await pack(world.driver.group, PATH)
         meta = await compact(world)
         assert meta.compacted_prefix is not None
-        assert meta.compacted_prefix.upto == offsets[-2].position, "the last append is never compacted"
+        assert meta.compacted_prefix.upto == offsets[-1].position
         assert (await read(world)) == (expected, meta.own_data_bytes)
         assert meta.own_data_bytes < 6 * 150 < before
-        assert count_records(world) == 6
+        assert count_records(world) == 5
         for number, offset in enumerate(offsets):
             remaining_rows = (await read(world, offset))[0]
             assert remaining_rows == {key: value for key, value in expected.items() if value["n"] > number}
@@ -149,7 +148,7 @@ async def test_compacts_again_after_enough_new_data(monkeypatch: pytest.MonkeyPa
         assert second.compacted_prefix != first.compacted_prefix
         assert second.draft is None
         assert (await read(world)) == (expected, second.own_data_bytes)
-        assert count_records(world) == 6
+        assert count_records(world) == 5
 
 
 async def test_keeps_events_younger_than_one_minute() -> None:
@@ -208,15 +207,17 @@ async def test_storage_error_stops_node(monkeypatch: pytest.MonkeyPatch) -> None
         assert [type(error) for error in world.fatal] == [StorageError]
 
 
-async def test_small_index_budget_preserves_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_compacts_in_several_passes_if_rows_exceed_index_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_compactor() as world:
-        monkeypatch.setattr(compactor, "MAX_INDEX_BYTES", 20_000)
-        for number in range(100):
-            await write(world, build_change("insert", "t", str(number), {"x": "x" * 50}))
+        monkeypatch.setattr(compactor, "MAX_INDEX_BYTES", 1_000)
+        for number in range(300):
+            await write(world, build_change("upsert", "t", str(number % 100), {"n": number, "x": "x" * 50}))
         expected, _ = await read(world)
         meta = await compact(world)
-        assert meta.compacted_prefix is not None
-        assert count_records(world) == 100
+        assert 0 < meta.own_start < meta.tail / 3
+        for _ in range(20):
+            await compact(world)
+        assert count_records(world) <= 115
         assert (await read(world))[0] == expected
 
 
@@ -264,7 +265,7 @@ async def test_interference_aborts_compaction(
             return
         assert (await read(world))[0] == expected
         assert (await compact(world)).draft is None, "the unfinished compaction is discarded"
-        assert count_records(world) == (200 if interference == "fork" else 6)
+        assert count_records(world) == (200 if interference == "fork" else 5)
 
 
 async def test_retries_proposal_when_overloaded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -342,7 +343,7 @@ async def test_fork_of_compacted_stream_can_be_read_and_trimmed(monkeypatch: pyt
         await asyncio.sleep(0)
         page = await reading
         assert isinstance(page, Page)
-        assert len(page.bodies) == 6 + 200
+        assert len(page.bodies) == 5 + 200
         await asyncio.sleep(61)
         await world.streams.retention.run_round()
         assert (await world.streams.head("forks/1")).first_offset == page.next  # type: ignore[union-attr]
@@ -354,12 +355,172 @@ async def test_fork_of_compacted_stream_can_be_read_and_trimmed(monkeypatch: pyt
         assert isinstance(await reading, Page), "a read in flight completes despite the deletion"
 
 
-async def test_skips_stream_until_it_grows(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with running_compactor() as world:
-        await write(world, build_change("insert", "t", "1", {"x": "x" * 5000}))
+async def set_metadata(world: StateWorld, value: object) -> None:
+    await world.streams.submit(ReplaceMetadata(PATH, json.dumps({"title": "a", "compact-state": value}), None))
+
+
+@pytest.mark.parametrize(
+    ("policy", "value", "count", "is_compacted"),
+    [
+        ("", True, 500, True),
+        ("", "0000000000000000_0000000000000000", 500, True),
+        ("", True, 400, False),
+        ("", False, 500, False),
+        ("", 1, 500, False),
+        ("", "yes", 500, False),
+        ("rooms/ retain-age=7d", True, 500, False),
+        ("rooms/ compact-state=1MiB", True, 500, False),
+    ],
+)
+async def test_metadata_enables_compaction(policy: str, value: object, count: int, is_compacted: bool) -> None:
+    async with running_compactor(policy) as world:
+        await compact(world)  # The search of all streams is finished.
+        await set_metadata(world, value)
+        await fill(world, count)
         await compact(world)
-        monkeypatch.setattr(retention, "trim_position_by_age", None)
+        assert count_records(world) == (5 if is_compacted else count)
+
+
+async def test_metadata_of_new_stream_enables_compaction_and_prevents_trims() -> None:
+    async with running_compactor("") as world:
+        await world.streams.submit(Delete(PATH))
+        await world.compact_due_streams()
+        await world.streams.submit(replace(create(PATH), content_type=JSON, user_metadata='{"compact-state":true}'))
+        offsets = await fill(world, 500)
+        with pytest.raises(BadRequest, match="compact-state enabled"):
+            await world.streams.submit(Trim(PATH, None, offsets[0].position, offsets[0].generation))
+        await compact(world)
+        assert count_records(world) == 5
+
+
+async def replace_secret(world: StateWorld) -> Offset:
+    """Write two rows with a secret. Then remove the secret from one, delete the other, and return the tail."""
+    await write(world, *(build_change("insert", "t", key, {"n": 1, "secret": 1}) for key in "ab"))
+    await write(world, build_change("upsert", "position", "p", {"lsn": 1}))
+    deletions = [build_change("delete", "t", key) for key in "ab"]
+    return await write(world, *deletions, build_change("insert", "t", "a", {"n": 1}))
+
+
+@pytest.mark.parametrize("bytes_before_tail", [0, 1])
+async def test_requested_offset_is_compacted_at_once(bytes_before_tail: int) -> None:
+    async with running_compactor("") as world:
+        tail = await replace_secret(world)
+        await set_metadata(world, str(Offset(tail.generation, tail.position - bytes_before_tail)))
+        await asyncio.sleep(0.5)
+        assert b"secret" not in await content(world, PATH)
+        assert (await read(world))[0] == {"a": {"n": 1}, "p": {"lsn": 1}}
+        assert await read(world, tail) == ({}, 0)
+        first = await compact(world)
+        assert await compact(world) == first, "the request is complete"
+        assert isinstance(await world.streams.submit(replace(json_append(b"1"), if_match=tail)), Appended)
+        assert await read(world, tail) == ({}, 1)
+
+
+async def test_request_keeps_later_events() -> None:
+    async with running_compactor("") as world:
+        offset = await replace_secret(world)
+        offsets = await fill(world, 20)
+        await set_metadata(world, str(offset))
+        assert (await compact(world, after_s=0)).own_start == offset.position
+        assert (await read(world, offset))[1] == offsets[-1].position - offset.position
+
+
+@pytest.mark.parametrize(("generations", "extra_bytes"), [(1, 0), (0, 1)])
+async def test_ignores_request_for_offset_that_stream_does_not_have(generations: int, extra_bytes: int) -> None:
+    async with running_compactor("") as world:
+        tail = await replace_secret(world)
+        await set_metadata(world, str(Offset(tail.generation + generations, tail.position + extra_bytes)))
         assert (await compact(world)).compacted_prefix is None
+
+
+@pytest.mark.parametrize("was_restarted", [True, False])
+async def test_new_leader_finds_request(was_restarted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compactor, "STREAMS_PER_ROUND", 2)
+    async with running_compactor("") as world:
+        await world.compact_due_streams()
+        for path in "abcde":
+            await world.streams.submit(create(path))
+        tail = await replace_secret(world)
+        with monkeypatch.context() as patch:
+            patch.setattr(type(world.driver.group), "is_leader", False)
+            await set_metadata(world, str(tail))
+        if was_restarted:
+            world.compactor = compactor.StateCompactor(world.driver.group, parse_policies(""), world.streams.cold)
+        task = asyncio.ensure_future(world.compactor.queue.run())
+        for _ in range(3):
+            assert b"secret" in await content(world, PATH)
+            await world.compact_due_streams()
+        task.cancel()
+        assert b"secret" not in await content(world, PATH)
+
+
+async def test_keeps_draft_of_internal_stream() -> None:
+    async with running_compactor("") as world:
+        await world.streams.submit(create("__ds/yjs/doc"))
+        ref = world.driver.group.view.find("__ds/yjs/doc")
+        assert ref is not None
+        await world.driver.group.propose(Compact("__ds/yjs/doc", ref.id, 0, ()))
+        await compact(world)
+        assert world.driver.group.view.meta(ref).draft is not None  # type: ignore[union-attr]
+
+
+async def update_rows(world: StateWorld, count: int) -> None:
+    for number in range(count):
+        await write(world, build_change("upsert", "t", f"{number:03}", {"x": "x" * 50}))
+
+
+@pytest.mark.parametrize(
+    ("updates", "is_idle", "is_compacted"),
+    [(105, False, True), (95, False, False), (25, True, True), (15, True, False)],
+)
+async def test_idle_stream_needs_less_growth(updates: int, is_idle: bool, is_compacted: bool) -> None:
+    async with running_compactor("rooms/ compact-state=1KiB") as world:
+        await update_rows(world, 200)
+        first = await compact(world)
+        await update_rows(world, updates)
+        await asyncio.sleep(61)
+        if not is_idle:
+            await update_rows(world, 1)
+        assert ((await compact(world, after_s=0)).own_start > first.own_start) == is_compacted
+
+
+async def test_drops_deletions_of_idle_stream_and_then_leaves_it_alone() -> None:
+    async with running_compactor() as world:
+        await update_rows(world, 100)
+        offsets = [await write(world, build_change("delete", "t", f"{number:03}")) for number in range(10, 100)]
+        expected, _ = await read(world)
+        await compact(world)
+        assert (await content(world, PATH)).count(b'"delete"') == 90
+        meta = await compact(world, TOMBSTONE_RETENTION_MS / 1000)
+        assert (await content(world, PATH)).count(b'"delete"') <= 2, "the rows need positions after the head"
+        assert (await read(world))[0] == expected
+        assert isinstance(await world.streams.read(PATH, offsets[0]), OffsetGone)
+        assert await read(world, offsets[-1]) == ({}, 0)
+        assert await compact(world, TOMBSTONE_RETENTION_MS / 1000) == meta
+        await fill(world)
+        await compact(world)
+        await compact(world, TOMBSTONE_RETENTION_MS / 1000)
+        assert b'"delete"' not in await content(world, PATH)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [{"say": "hi"}, build_change("insert", "t", "\ud83d", {"text": "x" * MAX_LENIENT_BYTES})],
+    ids=["other", "large"],
+)
+async def test_keeps_deletions_after_message_that_is_not_decoded_as_event(message: Any) -> None:
+    async with running_compactor() as world:
+        await write(world, build_change("delete", "t", "early"))
+        await fill(world)
+        offset = await write(world, message)
+        await write(world, build_change("delete", "t", "\ud83d"))
+        await fill(world)
+        await compact(world)
+        await compact(world, TOMBSTONE_RETENTION_MS / 1000)
+        assert (await content(world, PATH)).count(b'"delete"') == 1
+        page = await world.streams.read(PATH, offset)
+        assert isinstance(page, Page)
+        assert b'"delete"' in page.bodies[0], "the message is not read twice"
 
 
 async def test_ignores_streams_without_policy() -> None:

@@ -9,7 +9,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from durable_streams_client.state.events import build_change
-from durable_streams_cluster.features.state.materialize import MAX_LENIENT_BYTES, MaterializedRows
+from durable_streams_cluster.features.state.materialize import MaterializedRows
 from durable_streams_cluster.features.state.superseded import SupersededIndex
 from tests.cluster.features.state.test_materialize import EVENTS, RESET, to_dict
 
@@ -33,22 +33,23 @@ def compact(appends: Appends, first_indexed: int, upto: int, expired_upto: int =
         All appends after compaction, whether an expired deletion was dropped, and whether the surviving records can
         safely be placed after ``expired_upto``.
     """
-    index = SupersededIndex()
+    index = SupersededIndex(b"salt")
     for _, body in appends[first_indexed:upto]:
         for _ in index.add(body):
             pass
     index.start_pass(expired_upto)
     kept: Appends = []
-    new_end, can_move = expired_upto, True
+    new_end, can_move, has_dropped_deletion = expired_upto, True, False
     for number, (end, body) in enumerate(appends[:upto]):
         *_, surviving = index.filter_append(end, body, is_indexed=number >= first_indexed)
         assert surviving is not None
+        has_dropped_deletion |= index.has_deletion and end <= expired_upto
         if surviving:
-            new_end = max(end, new_end + len(surviving))
+            new_end = max(end, new_end + 1)
             can_move = can_move and (new_end == end or not index.has_non_event)
             kept.append((new_end, surviving))
     fits = can_move and (not kept or new_end <= appends[upto - 1][0])
-    return [*kept, *appends[upto:]], index.has_dropped_deletion, fits
+    return [*kept, *appends[upto:]], has_dropped_deletion, fits
 
 
 def replay(*parts: Appends) -> MaterializedRows:
@@ -115,16 +116,20 @@ def test_keeps_events_with_fields_not_overwritten() -> None:
 
 
 def test_large_append_is_processed_in_batches() -> None:
-    (append,) = to_appends([[build_change("insert", "t", str(number), "x" * 1000) for number in range(1000)]])
-    index = SupersededIndex()
+    (append,) = to_appends([[build_change("insert", "t", str(number), {"x": "x" * 1000}) for number in range(1000)]])
+    index = SupersededIndex(b"salt")
     assert 10 < sum(1 for _ in index.add(append[1])) < 40
     assert 10 < sum(1 for _ in index.filter_append(*append, is_indexed=True)) < 40
-    assert index.size_bytes >= 1000 * 250
+    assert 1000 * 28 <= index.size_bytes < 1000 * 30
 
 
-@pytest.mark.parametrize("deletion", [build_change("delete", "t", "\ud83d"), RESET], ids=["delete", "reset"])
-def test_keeps_expired_deletion_after_event_too_large_to_decode(deletion: Any) -> None:
-    undecodable = build_change("insert", "t", "\ud83d", {"text": "x" * MAX_LENIENT_BYTES})
-    before = to_appends([[undecodable], [deletion]])
-    after, has_dropped_deletion, _ = compact(before, 0, 2, expired_upto=before[-1][0])
-    assert (len(after), has_dropped_deletion) == (2, False), "the deleted row would reappear"
+def test_distinguishes_rows_that_share_a_bucket() -> None:
+    events = [[build_change("upsert", "t", str(key), {"n": n}) for key in range(2000)] for n in range(2)]
+    before = to_appends([events[0], events[1][::2]])
+    assert [json.loads(b"[%b]" % body) for _, body in compact(before, 0, 2)[0]] == [events[0][1::2], events[1][::2]]
+
+
+def test_deletion_supersedes_events_despite_many_later_changes() -> None:
+    changes = [[build_change("update", "t", "1", {f"field {number}": 1})] for number in range(100)]
+    before = to_appends([[build_change("insert", "t", "1", {"a": 1})], [build_change("delete", "t", "1")], *changes])
+    assert compact(before, 0, len(before))[0] == before[1:]

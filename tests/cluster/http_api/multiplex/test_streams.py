@@ -96,6 +96,15 @@ async def test_error_ends_only_its_own_stream() -> None:
     await read.close()
 
 
+async def test_rejects_stream_with_row_filter() -> None:
+    server = await start_authenticated_app()
+    read = MultiplexedRead(server.app, {"url": "chats/1?where=a", "id": "rows"}, token=token("read:chats/"))
+    await asyncio.sleep(1)
+    assert (read.names("rows"), read.errors("rows")) == (["error"], [(400, False)])
+    assert b"does not filter rows or columns" in read.body
+    await read.close()
+
+
 async def test_stream_of_an_unavailable_shard_recovers_while_the_others_run() -> None:
     async with running_shards(2) as deployment:
         node, paths = deployment.shards[0], [deployment.path_on(shard) for shard in (0, 1)]
