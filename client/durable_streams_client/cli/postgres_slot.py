@@ -10,7 +10,6 @@ from typing import Any
 
 from durable_streams_client.cli import common
 from durable_streams_client.cli.output import format_table_lines, printable
-from durable_streams_client.errors import PostgresSyncError
 from durable_streams_client.postgres.config import default_slot_name
 from durable_streams_client.postgres.slots import SlotStatus, drop_slot, list_slots, read_slot_status
 
@@ -24,8 +23,6 @@ def run(action: str, settings: Mapping[str, Any], options: argparse.Namespace) -
         return asyncio.run(_run(action, settings["dsn"], slot, options))
     except KeyboardInterrupt:
         return common.EXIT_INTERRUPTED
-    except PostgresSyncError as error:
-        return common.report_error(str(error), common.EXIT_FAILED)
 
 
 async def _run(action: str, dsn: str, slot: str, options: argparse.Namespace) -> int:

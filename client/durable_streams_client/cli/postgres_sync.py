@@ -6,15 +6,12 @@ import contextlib
 import logging
 import signal
 import sys
-from collections.abc import Mapping
 from functools import partial
-from typing import Any
 
 from durable_streams_client.cli import common
 from durable_streams_client.cli.output import ProgressBar, printable
 from durable_streams_client.client import Client
-from durable_streams_client.errors import PostgresSyncError, PreflightError
-from durable_streams_client.postgres import PostgresConnector, SyncConfig, SyncStatus, TableConfig
+from durable_streams_client.postgres import PostgresConnector, SyncConfig, SyncStatus
 from durable_streams_client.postgres.tasks import race
 from durable_streams_common.log_format import JsonFormatter, TextFormatter
 
@@ -26,19 +23,8 @@ _STOPPED = "stopped; the replication slot retains WAL until a connector resumes 
 log = logging.getLogger("durable_streams_client.postgres")
 
 
-def run(settings: Mapping[str, Any], options: argparse.Namespace) -> int:
-    """Run a connector until it fails or a signal arrives. Raises ValueError if a setting is missing or invalid."""
-    if "stream" not in settings:
-        raise ValueError("no stream given: pass --stream PATH, or set stream in the config file")
-    if options.table and "tables" in settings:
-        raise ValueError(f"--table conflicts with the tables in {options.config}; list them in one place")
-    if any("," in name and '"' not in name for name in options.table):
-        raise ValueError("--table does not take a comma-separated list; repeat it: --table A --table B")
-    tables = settings.get("tables") or [TableConfig(name) for name in options.table]
-    if not tables:
-        raise ValueError("no table given: pass --table SCHEMA.TABLE, or add [[tables]] to the config file")
-    arguments: dict[str, Any] = {**settings, "tables": tables}
-    config = SyncConfig(**arguments)
+def run(config: SyncConfig, options: argparse.Namespace) -> int:
+    """Run a connector until a signal arrives, and return the exit code. Raises PostgresSyncError if it fails."""
     reporter = ProgressReporter(has_terminal=sys.stderr.isatty() and options.log_format == "text")
     reporter.setFormatter(JsonFormatter() if options.log_format == "json" else TextFormatter())
     sdk_log = logging.getLogger("durable_streams_client")
@@ -46,13 +32,6 @@ def run(settings: Mapping[str, Any], options: argparse.Namespace) -> int:
     sdk_log.addHandler(reporter)
     try:
         return common.run(partial(_sync, config, reporter), options)
-    except PreflightError as error:
-        summary, *details = str(error).split("\n")
-        code = common.report_error(summary, common.EXIT_FAILED)
-        sys.stderr.writelines(f"{printable(line)}\n" for line in details)
-        return code
-    except PostgresSyncError as error:
-        return common.report_error(str(error), common.EXIT_FAILED)
     finally:
         sdk_log.removeHandler(reporter)
 

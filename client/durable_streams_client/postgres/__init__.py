@@ -1,4 +1,4 @@
-"""Postgres Sync: PostgreSQL tables as Durable State events in a stream. Requires the ``[postgres]`` extra.
+"""Postgres Sync: PostgreSQL tables as Durable State events in streams. Requires the ``[postgres]`` extra.
 
 ::
 
@@ -20,5 +20,6 @@ if find_spec("psycopg") is None or find_spec("msgspec") is None:
 from durable_streams_client.postgres.config import SyncConfig, TableConfig
 from durable_streams_client.postgres.connector import PostgresConnector
 from durable_streams_client.postgres.status import SyncStatus
+from durable_streams_client.postgres.verification import RowDifference, repair, verify
 
-__all__ = ["PostgresConnector", "SyncConfig", "SyncStatus", "TableConfig"]
+__all__ = ["PostgresConnector", "RowDifference", "SyncConfig", "SyncStatus", "TableConfig", "repair", "verify"]

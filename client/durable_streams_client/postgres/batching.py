@@ -1,108 +1,103 @@
-"""Division of replicated transactions into appends, without I/O."""
+"""The buffer of one transaction, and the division of a stream's changes into appends."""
 
-from collections import deque
-from dataclasses import dataclass
+import sqlite3
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import itemgetter
 
-from msgspec.structs import replace
-
-from durable_streams_client.postgres.position import MAX_POSITION_BYTES, Position
+import msgspec
 
 TARGET_BATCH_BYTES = 256 * 1024
-"""The size at which a batch is sent even though another one is in flight."""
+"""The size above which an append takes no further transaction."""
+MAX_MEMORY_BYTES = 16 * 1024 * 1024
+"""The size above which a transaction moves to a temporary file."""
+CHANGE_OVERHEAD_BYTES = 128
+"""The memory that a ``RowChange`` needs in addition to its data."""
 
 
-@dataclass(slots=True)
-class Batch:
-    """The events of one append, and the position after them.
-
-    Attributes:
-        transactions: The number of transactions that end in this batch.
-        commit_time_s: The Unix time at which its first transaction committed, or None if it is part of a snapshot.
-    """
-
-    events: list[bytes]
-    position: Position
-    transactions: int = 0
-    commit_time_s: float | None = None
-
-
-class TransactionBatcher:
-    """A buffer that joins small transactions, and splits only those that exceed one append.
+class RowChange(msgspec.Struct, gc=False):
+    """The events of one row that must stay in one append.
 
     Attributes:
-        ready: The sealed batches, in order. The caller removes them.
-        open_events: The events of the current transaction that are in no batch yet.
+        data: The events, separated by commas. If it is empty, the append contains only a position.
+        lsn: The commit record of the transaction, or 0 if the events are not replicated ones.
+        number: The number of the ``pgoutput`` change within the transaction, starting at 1.
+        is_partial: Whether the next events in this stream belong to the same change, which is a ``TRUNCATE``.
     """
 
-    def __init__(self, start: Position, max_append_bytes: int) -> None:
-        self._start = start
-        self._max_bytes = max_append_bytes - MAX_POSITION_BYTES
-        self.ready: deque[Batch] = deque()
-        self.open_events: list[bytes] = []
-        self._open_bytes = 0
-        self._commit_lsn = 0
-        self._commit_time_s = 0.0
-        self._changes = 0
-        """The number of changes of the current transaction that have been added or skipped."""
-        self._written_changes = 0
-        """The number of its changes that an earlier session has written."""
-        self._committed: list[bytes] = []
-        self._committed_bytes = 0
-        self._committed_lsn = 0
-        self._transactions = 0
-        self._first_commit_time_s = 0.0
+    data: bytes
+    lsn: int = 0
+    number: int = 0
+    is_partial: bool = False
 
-    @property
-    def oldest_commit_time_s(self) -> float | None:
-        """The commit time of the oldest buffered event, or None if nothing is buffered."""
-        if self.ready:
-            return self.ready[0].commit_time_s
-        if self._committed:
-            return self._first_commit_time_s
-        return self._commit_time_s if self.open_events else None
 
-    def begin(self, commit_lsn: int, commit_time_s: float) -> None:
-        """Start the transaction whose commit record is at ``commit_lsn``."""
-        self._commit_lsn, self._commit_time_s, self._changes = commit_lsn, commit_time_s, 0
-        self._written_changes = self._start.changes if commit_lsn == self._start.lsn else 0
+def count_batch(queue: Iterable[RowChange], max_bytes: int) -> int:
+    """Return how many changes the next append takes. It splits a transaction only if that exceeds ``max_bytes``."""
+    size = count = complete = lsn = 0
+    for change in queue:
+        if change.lsn != lsn or not lsn:
+            if size >= TARGET_BATCH_BYTES:
+                break
+            complete, lsn = count, change.lsn
+        size += len(change.data) + 1
+        if size > max_bytes:
+            return complete or count or 1
+        count += 1
+    return count
 
-    def skip_written_change(self) -> bool:
-        """Count the next change and return True if the stream already contains it."""
-        if self._changes >= self._written_changes:
-            return False
-        self._changes += 1
-        return True
 
-    def add(self, events: list[bytes], *, ends_change: bool = True) -> None:
-        """Add events that must stay in one append. A change that spans several calls is repeated after a restart."""
-        size = sum(map(len, events)) + len(events)
-        if self._committed_bytes + self._open_bytes + size > self._max_bytes:
-            self.seal()
-            if events and self.open_events and self._open_bytes + size > self._max_bytes:
-                position = replace(self._start, lsn=self._commit_lsn, changes=self._changes)
-                self.ready.append(Batch(self.open_events, position, 0, self._commit_time_s))
-                self.open_events, self._open_bytes = [], 0
-        self.open_events += events
-        self._open_bytes += size
-        self._changes += ends_change
+class TransactionBuffer:
+    """The changes of one transaction, grouped by stream.
 
-    def commit(self, end_lsn: int) -> None:
-        """End the current transaction, whose commit record ends at ``end_lsn``."""
-        if not self.open_events:
+    The changes of different streams are interleaved, so no stream's part is complete before the commit.
+    """
+
+    def __init__(self) -> None:
+        self._changes: defaultdict[str, list[RowChange]] = defaultdict(list)
+        self._bytes = 0
+        self._db: sqlite3.Connection | None = None
+        self._spilled = 0
+
+    def add(self, path: str, change: RowChange) -> None:
+        """Add a change for the stream at ``path``."""
+        self._changes[path].append(change)
+        self._bytes += len(change.data) + CHANGE_OVERHEAD_BYTES
+        if self._bytes > MAX_MEMORY_BYTES:
+            self._spill()
+
+    def __iter__(self) -> Iterator[tuple[str, Iterable[RowChange]]]:
+        """Yield each path with its changes, in the order in which they were added."""
+        if self._db is None:
+            yield from self._changes.items()
             return
-        if not self._committed:
-            self._first_commit_time_s = self._commit_time_s
-        self._committed += self.open_events
-        self._committed_bytes += self._open_bytes
-        self._committed_lsn = end_lsn
-        self._transactions += 1
-        self.open_events, self._open_bytes = [], 0
-        if self._committed_bytes >= TARGET_BATCH_BYTES:
-            self.seal()
+        self._spill()
+        for path, rows in groupby(self._db.execute("SELECT * FROM changes ORDER BY path, sequence"), itemgetter(0)):
+            yield path, (RowChange(*row[2:]) for row in rows)
 
-    def seal(self) -> None:
-        """Move the complete transactions, if there are any, to ``ready``."""
-        if self._committed:
-            position = replace(self._start, lsn=self._committed_lsn, changes=0)
-            self.ready.append(Batch(self._committed, position, self._transactions, self._first_commit_time_s))
-            self._committed, self._committed_bytes, self._transactions = [], 0, 0
+    def clear(self) -> None:
+        """Discard the changes, and delete the file if there is one."""
+        self._changes.clear()
+        self._bytes = 0
+        if self._db is not None:
+            self._db.close()
+            self._db = None
+
+    def _spill(self) -> None:
+        if self._db is None:
+            self._db = open_temporary_database(
+                "CREATE TABLE changes (path, sequence, data, lsn, number, is_partial, PRIMARY KEY (path, sequence))"
+            )
+        for path, changes in self._changes.items():
+            rows = ((path, n, *msgspec.structs.astuple(change)) for n, change in enumerate(changes, self._spilled))
+            self._db.executemany("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?)", rows)
+            self._spilled += len(changes)
+        self._changes.clear()
+        self._bytes = 0
+
+
+def open_temporary_database(schema: str) -> sqlite3.Connection:
+    """Create a SQLite database with a cache of 32 MiB. SQLite deletes its file even if the process is killed."""
+    db = sqlite3.connect("")
+    db.executescript(f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -32768; {schema}")
+    return db

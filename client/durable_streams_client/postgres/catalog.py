@@ -1,142 +1,251 @@
-"""The definitions of the synced tables, and a fingerprint that detects the changes that replication omits."""
+"""The definitions of the synced tables, and a version that detects the changes that replication omits.
+
+The connector polls the catalog continuously, so the query avoids functions that lock tables, such as
+``pg_partition_tree`` and ``pg_get_expr``.
+"""
 
 import hashlib
-from dataclasses import dataclass
-from typing import Any
 
 import msgspec
 from psycopg import sql
 
-from durable_streams_client.errors import PostgresSyncError
 from durable_streams_client.postgres.config import SyncConfig, TableConfig
 from durable_streams_client.postgres.connection import Connection
 from durable_streams_client.postgres.encoding import RowEncoder
 from durable_streams_client.postgres.pgoutput import Column
+from durable_streams_client.postgres.routing import Route
 from durable_streams_client.postgres.type_mapping import TYPES_QUERY, TypeMapper
 
-# The query avoids functions such as pg_partition_tree, which lock tables and ignore the transaction's snapshot.
-_QUERY = """
-SELECT c.oid, c.relkind = 'p', tree.partition_oids, tree.unlogged, pk.condeferrable,
-    (SELECT json_agg(json_build_array(attname, atttypid::bigint) ORDER BY attnum) FROM pg_attribute
-     WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''),
-    (SELECT json_agg(attname ORDER BY k.n) FROM unnest(pk.conkey) WITH ORDINALITY k(attnum, n), pg_attribute a
-     WHERE attrelid = c.oid AND a.attnum = k.attnum),
-    tree.without_full_identity,
-    -- OIDs and row versions (xmin) also reveal a change that was undone between two polls.
-    json_build_array(
-        pk.oid,
-        tree.partitions,
-        -- xmin changes with ALTER COLUMN TYPE ... USING, even if the type stays the same.
-        (SELECT json_agg(xmin::text ORDER BY attnum) FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0),
-        (SELECT json_agg(e.xmin::text ORDER BY e.oid) FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
-         JOIN pg_enum e ON enumtypid IN (t.oid, typelem, typbasetype) WHERE attrelid = c.oid AND attnum > 0),
-        (SELECT json_build_array(p.oid, p.xmin::text, r.oid)
-         FROM pg_publication p JOIN pg_publication_rel r ON prpubid = p.oid
-         WHERE pubname = %(publication)s AND prrelid = c.oid))
-FROM unnest(%(schemas)s::text[], %(tables)s::text[]) WITH ORDINALITY wanted(schema, name, n)
-LEFT JOIN pg_namespace s ON nspname = wanted.schema::name
-LEFT JOIN pg_class c ON relnamespace = s.oid AND relname = wanted.name::name
-LEFT JOIN pg_constraint pk ON conrelid = c.oid AND contype = 'p'
-CROSS JOIN LATERAL (
-    WITH RECURSIVE members(oid, attach_xid) AS (
-        SELECT c.oid, NULL::text
-        UNION ALL
-        SELECT inhrelid, i.xmin::text FROM members JOIN pg_inherits i ON inhparent = members.oid WHERE c.relkind = 'p'
+GENERATED_COLUMNS_VERSION = 180000
+"""The first version of PostgreSQL that can publish stored generated columns, and that insists on it."""
+
+# Types with an OID below 16384 are built in, and never change.
+_ATTRIBUTES = """
+SELECT attname AS name, atttypid::bigint AS type_oid, format_type(atttypid, atttypmod) AS type_name,
+    attnum AS number, attgenerated::text AS generated, a.xmin::text AS xmin, nested.*
+FROM pg_attribute a, LATERAL (
+    WITH RECURSIVE types(oid) AS (
+        SELECT a.atttypid WHERE a.atttypid >= 16384
+        UNION
+        SELECT child FROM types JOIN pg_type t USING (oid), LATERAL (
+            VALUES (t.typbasetype), (t.typelem)
+            UNION ALL SELECT atttypid FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > 0
+            UNION ALL SELECT rngsubtype FROM pg_range WHERE t.oid IN (rngtypid, rngmultitypid)
+        ) children(child) WHERE child >= 16384
     )
-    -- relfilenode changes when a partition is truncated, which PostgreSQL does not publish.
-    SELECT json_agg(json_build_array(m.oid, m.relfilenode, attach_xid) ORDER BY m.oid) FILTER (WHERE m.oid <> c.oid)
-            AS partitions,
-        array_agg(m.oid ORDER BY m.oid) FILTER (WHERE m.oid <> c.oid) AS partition_oids,
-        min(m.oid::regclass::text) FILTER (WHERE m.relpersistence <> 'p') AS unlogged,
-        json_agg(json_build_array(ms.nspname, m.relname)) FILTER (WHERE m.relreplident <> 'f' AND m.relkind <> 'f')
-            AS without_full_identity
-    FROM members JOIN pg_class m USING (oid) JOIN pg_namespace ms ON ms.oid = m.relnamespace
-) tree
-ORDER BY wanted.n
+    SELECT ARRAY(SELECT concat_ws('/', attrelid, attnum, atttypid) FROM types JOIN pg_type USING (oid)
+            JOIN pg_attribute ON attrelid = typrelid AND attnum > 0 ORDER BY 1) AS fields,
+        ARRAY(SELECT concat_ws('/', e.oid, e.xmin) FROM types JOIN pg_enum e ON enumtypid = types.oid) AS labels
+) nested
+WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum
 """
+_MEMBERS = """
+WITH RECURSIVE members(oid, attach_xid) AS (
+    SELECT c.oid, ''
+    UNION ALL
+    SELECT inhrelid, i.xmin::text FROM members JOIN pg_inherits i ON inhparent = members.oid WHERE c.relkind = 'p'
+)
+SELECT m.oid::bigint, format('%%I.%%I', ms.nspname, m.relname) AS name, m.relfilenode::bigint AS filenode, attach_xid,
+    m.relpersistence = 'p' AS is_logged, m.relreplident = 'f' OR m.relkind = 'f' AS has_full_identity,
+    ARRAY(SELECT DISTINCT quote_ident(pubname) FROM pg_publication_rel JOIN pg_publication other ON other.oid = prpubid
+        WHERE prattrs IS NOT NULL AND (pubupdate OR pubdelete) AND pubname <> %(publication)s
+        AND (prrelid = m.oid OR m.oid = c.oid AND prrelid = ANY(ancestors.oids))) AS column_list_publications
+FROM members JOIN pg_class m USING (oid) JOIN pg_namespace ms ON ms.oid = m.relnamespace ORDER BY m.oid <> c.oid, m.oid
+"""
+_QUERY = f"""
+SELECT to_json(t) FROM unnest(%(schemas)s::text[], %(tables)s::text[]) WITH ORDINALITY wanted(schema, name, n)
+LEFT JOIN LATERAL (
+    SELECT c.oid::bigint, format('%%I.%%I', nspname, relname) AS name, quote_ident(nspname) AS schema,
+        relkind::text AS kind, has_schema_privilege(s.oid, 'USAGE') AS can_use_schema,
+        has_table_privilege(c.oid, 'SELECT') AS can_select, row_security_active(c.oid) AS hides_rows,
+        ancestors.oids::bigint[] AS ancestors, coalesce(condeferrable, false) AS has_deferrable_key,
+        coalesce(quote_ident(conname), '') AS key_name,
+        ARRAY(SELECT attname FROM unnest(conkey) WITH ORDINALITY k(number, position)
+            JOIN pg_attribute ON attrelid = c.oid AND attnum = number ORDER BY position) AS key,
+        ARRAY(SELECT DISTINCT opcnamespace::regnamespace::text FROM pg_index
+            JOIN pg_opclass o ON o.oid = ANY(indclass) WHERE indexrelid = conindid) AS operator_schemas,
+        ARRAY(SELECT to_json(a) FROM ({_ATTRIBUTES}) a) AS attributes,
+        ARRAY(SELECT to_json(m) FROM ({_MEMBERS}) m) AS members,
+        coalesce(puballtables OR EXISTS (
+            SELECT FROM pg_publication_namespace WHERE pnpubid = p.oid AND pnnspid = s.oid
+        ), false) AS is_published_with_schema,
+        r.oid IS NOT NULL AS is_listed, r.prattrs IS NOT NULL AS has_column_list, r.prqual IS NOT NULL AS has_filter,
+        concat_ws('/', p.oid, p.xmin, r.oid) AS publication_version
+    FROM pg_namespace s JOIN pg_class c ON relnamespace = s.oid AND relname = wanted.name::name
+    LEFT JOIN pg_constraint ON conrelid = c.oid AND contype = 'p'
+    LEFT JOIN pg_publication p ON pubname = %(publication)s
+    LEFT JOIN pg_publication_rel r ON prpubid = p.oid AND prrelid = c.oid
+    CROSS JOIN LATERAL (
+        WITH RECURSIVE parents(oid) AS (
+            SELECT c.oid WHERE c.relispartition
+            UNION ALL SELECT inhparent FROM parents JOIN pg_inherits ON inhrelid = parents.oid
+        )
+        SELECT ARRAY(SELECT oid FROM parents WHERE oid <> c.oid) AS oids
+    ) ancestors
+    WHERE nspname = wanted.schema::name
+) t ON true
+ORDER BY wanted.n
+"""  # noqa: S608 (It interpolates only constants.)
 
 
-@dataclass(frozen=True, slots=True)
-class Table:
-    """A synced table. ``columns`` are all that PostgreSQL publishes, which excludes generated ones."""
+class Attribute(msgspec.Struct, frozen=True):
+    """A column in the catalog.
+
+    Attributes:
+        generated: ``s`` for a stored generated column, ``v`` for a virtual one, and otherwise empty.
+        xmin: The transaction that last altered the column.
+        fields: The attributes of all composite types that the column's type contains.
+        labels: The version of each label of all enum types that it contains.
+    """
+
+    name: str
+    type_oid: int
+    type_name: str
+    number: int
+    generated: str
+    xmin: str
+    fields: tuple[str, ...]
+    labels: frozenset[str]
+
+
+class Member(msgspec.Struct, frozen=True):
+    """A synced table or one of its partitions. ``name`` is qualified and quoted."""
+
+    oid: int
+    name: str
+    filenode: int
+    attach_xid: str
+    is_logged: bool
+    has_full_identity: bool
+    column_list_publications: tuple[str, ...]
+
+    @property
+    def version(self) -> str:
+        """A text that changes when a partition is reattached or truncated. PostgreSQL publishes neither."""
+        return f"{self.oid}/{self.filenode}/{self.attach_xid}"
+
+
+class TableVersion(msgspec.Struct, frozen=True):
+    """The properties of a table whose changes can alter its synced rows without a replicated event.
+
+    Attributes:
+        definition: A hash of the configuration, the synced columns, their types and the publication.
+        filenode: The table's file, which changes when PostgreSQL rewrites or truncates the table.
+        column_xmins: The transactions that last altered the columns.
+        labels: The versions of the enum labels.
+        partitions: The versions of the partitions.
+        selection: The synced columns, the filter and the route.
+    """
+
+    definition: str
+    filenode: int
+    column_xmins: frozenset[str]
+    labels: frozenset[str]
+    partitions: frozenset[str]
+    selection: frozenset[str]
+
+    def preserves_rows_of(self, old: "TableVersion") -> bool:
+        """Return whether replication alone has kept the rows right since ``old``, if new partitions were empty."""
+        # ALTER COLUMN TYPE ... USING changes both. VACUUM FULL changes only the file, and SET DEFAULT only the column.
+        is_converted = self.filenode != old.filenode and self.column_xmins != old.column_xmins
+        has_all_parts = old.labels <= self.labels and old.partitions <= self.partitions
+        return self.definition == old.definition and has_all_parts and not is_converted
+
+
+class Table(msgspec.Struct, frozen=True):
+    """A synced table in the catalog. ``name``, ``schema`` and ``key_name`` are quoted.
+
+    Attributes:
+        operator_schemas: The schemas that contain the comparison operators of the primary key.
+        members: The table itself, followed by its partitions.
+        is_published_with_schema: Whether the publication includes the whole schema or database, and so all rows.
+        is_listed: Whether the publication lists the table itself.
+    """
 
     config: TableConfig
+    template: str
+    server_version: int
     oid: int
-    is_partitioned: bool
-    partition_oids: frozenset[int]
-    columns: tuple[Column, ...]
-    key_columns: tuple[str, ...]
+    name: str
+    schema: str
+    kind: str
+    can_use_schema: bool
+    can_select: bool
+    hides_rows: bool
+    ancestors: tuple[int, ...]
+    has_deferrable_key: bool
+    key_name: str
+    key: tuple[str, ...]
+    operator_schemas: tuple[str, ...]
+    attributes: tuple[Attribute, ...]
+    members: tuple[Member, ...]
+    is_published_with_schema: bool
+    is_listed: bool
+    has_column_list: bool
+    has_filter: bool
+    publication_version: str
 
     @property
     def target(self) -> sql.Composable:
         """The table in a query or a publication: with its partitions, but without tables that inherit from it."""
-        name = sql.Identifier(self.config.schema, self.config.table)
-        return name if self.is_partitioned else sql.SQL("ONLY {}").format(name)
+        return sql.SQL(self.name if self.kind == "p" else f"ONLY {self.name}")
 
     @property
-    def where(self) -> sql.Composable:
-        """The ``WHERE`` clause of the row filter, which is empty if there is none."""
-        return sql.SQL(f" WHERE ({self.config.where}\n)" if self.config.where else "")
+    def condition(self) -> sql.Composable:
+        """The row filter in parentheses. It is ``(true)`` if there is none."""
+        return sql.SQL(f"({self.config.where}\n)" if self.config.where else "(true)")
 
-    def select(self, columns: tuple[Column, ...]) -> list[Column]:
-        """Return those of ``columns`` that the column list includes."""
-        return [column for column in columns if self.config.columns is None or column.name in self.config.columns]
+    @property
+    def published_attributes(self) -> list[Attribute]:
+        """The columns that PostgreSQL can publish."""
+        kinds = ("", "s") if self.server_version >= GENERATED_COLUMNS_VERSION else ("",)
+        return [attribute for attribute in self.attributes if attribute.generated in kinds]
+
+    @property
+    def columns(self) -> list[Column]:
+        """The columns that the connector needs: the synced ones, and those of the route."""
+        return [Column(each.name, each.type_oid) for each in self.published_attributes if self.needs(each.name)]
+
+    @property
+    def version(self) -> TableVersion:
+        """The version of the definition."""
+        config = self.config
+        needed = [each for each in self.published_attributes if self.needs(each.name)]
+        selection = {f"column {each.name}" for each in needed if config.columns is None or each.name in config.columns}
+        selection |= {f"where {config.where}", f"stream {self.template}"}
+        columns = [(each.number, each.name, each.type_oid, each.fields) for each in needed]
+        definition = (sorted(selection), config.json_as_text, self.oid, self.key, columns, self.publication_version)
+        return TableVersion(
+            hashlib.sha256(msgspec.json.encode(definition)).hexdigest()[:16],
+            self.members[0].filenode,
+            frozenset(f"{each.number}/{each.xmin}" for each in self.attributes),
+            frozenset().union(*(each.labels for each in needed)),
+            frozenset(member.version for member in self.members[1:]),
+            frozenset(selection),
+        )
+
+    def needs(self, column: str) -> bool:
+        """Return whether a column is synced or is part of the route."""
+        return self.config.columns is None or column in self.config.columns or f"{{{column}}}" in self.template
 
     async def build_encoder(self, connection: Connection, columns: list[Column]) -> RowEncoder:
-        """Return an encoder for rows with these columns. Raises ValueError if they lack a key column."""
+        """Return an encoder for rows with these columns. Raises ValueError if they lack a key or route column."""
         cursor = await connection.execute(TYPES_QUERY, {"oids": [column.type_oid for column in columns]})
         types = TypeMapper(await cursor.fetchall(), self.config.json_as_text)
-        return RowEncoder(self.config.event_type, columns, self.key_columns, types)
+        return RowEncoder(self.config.event_type, columns, self.key, types, Route(self.template), self.config.columns)
 
 
-@dataclass(frozen=True, slots=True)
-class Catalog:
-    """The synced tables at one point in time.
-
-    Attributes:
-        tables: The tables, in the order of the configuration.
-        without_full_identity: The schema and name of each table or partition that lacks ``REPLICA IDENTITY FULL``.
-        fingerprint: A hash that changes whenever the synced rows may have changed without a replicated event.
-    """
-
-    tables: tuple[Table, ...]
-    without_full_identity: tuple[tuple[str, str], ...]
-    fingerprint: str
-
-    def matches(self, fingerprint: str) -> bool:
-        """Return whether replication alone keeps a snapshot with this fingerprint up to date."""
-        return self.fingerprint == fingerprint and not self.without_full_identity
-
-
-async def read_catalog(connection: Connection, config: SyncConfig) -> Catalog:
-    """Read the definitions of the synced tables. Raises PostgresSyncError if one cannot be synced."""
+async def read_tables(connection: Connection, config: SyncConfig) -> list[tuple[TableConfig, Table | None]]:
+    """Return each configured table with its definition, or with None if it does not exist."""
     parameters = {
         "publication": config.slot_name,
         "schemas": [table.schema for table in config.tables],
         "tables": [table.table for table in config.tables],
     }
     rows = await (await connection.execute(_QUERY, parameters)).fetchall()
-    tables: list[Table] = []
-    without_full_identity: list[tuple[str, str]] = []
-    hashed: dict[str, Any] = {}
-    for table, row in zip(config.tables, rows, strict=True):
-        oid, is_partitioned, partition_oids, unlogged, is_deferrable, columns, key_columns, relations, _versions = row
-        if oid is None:
-            raise PostgresSyncError(f"cannot sync {table.name}: it does not exist; remove it from the tables")
-        names = {name for name, _ in columns or ()}
-        if missing := set(table.columns or ()) - names:
-            raise PostgresSyncError(f"cannot sync {table.name}: it has no column {min(missing)!r}; update its columns")
-        if not key_columns or not set(key_columns) <= set(table.columns or names):
-            raise PostgresSyncError(f"cannot sync {table.name}: it needs a primary key among its synced columns")
-        if is_deferrable:
-            raise PostgresSyncError(f"cannot sync {table.name}: its primary key is deferrable; make it NOT DEFERRABLE")
-        if unlogged:
-            raise PostgresSyncError(
-                f"cannot sync {table.name}: {unlogged} is not written to the WAL; run ALTER TABLE {unlogged} SET LOGGED"
-            )
-        published = tuple(Column(name, type_oid) for name, type_oid in columns)
-        tables.append(Table(table, oid, is_partitioned, frozenset(partition_oids or ()), published, tuple(key_columns)))
-        without_full_identity += map(tuple, relations or ())
-        hashed[table.event_type] = [sorted(table.columns or ()), table.where, table.json_as_text, row]
-    fingerprint = hashlib.sha256(msgspec.json.encode(hashed, order="sorted")).hexdigest()[:16]
-    return Catalog(tuple(tables), tuple(without_full_identity), fingerprint)
+    tables: list[tuple[TableConfig, Table | None]] = []
+    for table, (row,) in zip(config.tables, rows, strict=True):
+        template = (table.stream or config.stream).strip("/")
+        context = {"config": table, "template": template, "server_version": connection.info.server_version}
+        tables.append((table, row and msgspec.convert(row | context, Table)))
+    return tables

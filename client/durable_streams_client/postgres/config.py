@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from durable_streams_client.postgres import dsn
+from durable_streams_client.postgres.routing import CONTROL_SEGMENT, Route
 
 BOOKKEEPING_TYPE = "_postgres"
 """The event type of the connector's own records, such as its position. Readers ignore types that they do not know."""
@@ -37,10 +38,14 @@ class TableConfig:
     """The ``type`` of the table's events. Defaults to ``TABLE`` in the schema ``public``, or else ``SCHEMA.TABLE``."""
     json_as_text: bool = False
     """Whether to write ``json`` and ``jsonb`` values as strings, so that JavaScript does not round their numbers."""
+    stream: str | None = None
+    """The path of each row's stream, with column names in braces: ``org/{org_id}/db``. Defaults to the main stream."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is invalid."""
         _split_name(self.name)
+        if self.stream is not None:
+            Route(self.stream)
         if self.columns is not None and (isinstance(self.columns, str) or not self.columns):
             raise ValueError(f"columns of table {self.name} must be a non-empty list of names, got {self.columns!r}")
         if self.where is not None and not self.where.strip():
@@ -73,7 +78,7 @@ class SyncConfig:
     dsn: str = field(repr=False)
     """A libpq connection string or URL. It must reach PostgreSQL directly, not through a connection pooler."""
     stream: str
-    """The path of the stream, which is created if necessary."""
+    """The path of the main stream, which identifies the sync and receives the tables without a ``stream``."""
     tables: Sequence[TableConfig]
     """The tables to sync."""
     slot: str | None = None
@@ -82,12 +87,17 @@ class SyncConfig:
     """The size of the largest atomic transaction, as events. It must not exceed the server's ``max-append-bytes``."""
     takeover_timeout_s: float = 10.0
     """The time in seconds after which a standby replaces a connector that no longer responds."""
+    compact: bool = True
+    """Whether the cluster removes superseded events from the streams, so that new readers load little but the rows."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is invalid."""
         dsn.parse(self.dsn)
-        if not self.stream.strip("/"):
-            raise ValueError("stream must be a stream path, such as app/db")
+        if not self.path or Route(self.stream).columns:
+            raise ValueError("stream must be a stream path, such as app/db; placeholders belong in a table's stream")
+        for table in self.tables:
+            if table.stream and (route := Route(table.stream)).columns and route.matches(self.path):
+                raise ValueError(f"the stream of table {table.name} matches the main stream; use different prefixes")
         if not self.tables:
             raise ValueError("tables must list at least one table")
         for name, count in Counter(f"{table.schema}.{table.table}" for table in self.tables).items():
@@ -107,6 +117,25 @@ class SyncConfig:
     def slot_name(self) -> str:
         """The name of both the replication slot and the publication."""
         return self.slot or default_slot_name(self.stream)
+
+    @property
+    def path(self) -> str:
+        """The path of the main stream, without leading and trailing slashes."""
+        return self.stream.strip("/")
+
+    @property
+    def control_path(self) -> str:
+        """The path of the stream in which the connector stores its own state."""
+        return f"{self.path}/{CONTROL_SEGMENT}/sync"
+
+    @property
+    def fingerprint(self) -> str:
+        """A hash of the settings that determine the rows in the streams."""
+        tables = [
+            repr((t.schema, t.table, t.event_type, sorted(t.columns or ()), t.where, t.json_as_text, t.stream))
+            for t in self.tables
+        ]
+        return hashlib.sha256(repr((self.path, sorted(tables))).encode()).hexdigest()
 
 
 def _split_name(name: str) -> tuple[str, str]:

@@ -66,6 +66,7 @@ _SETTINGS: Mapping[str, _Rule] = {
     "slot": ("slot", str, str),
     "max-append-bytes": ("max_append_bytes", str, parse_size),
     "takeover-timeout": ("takeover_timeout_s", str, parse_seconds),
+    "compact": ("compact", bool, bool),
     "tables": ("tables", list, _parse_tables),
 }
 _TABLE_SETTINGS: Mapping[str, _Rule] = {
@@ -73,5 +74,6 @@ _TABLE_SETTINGS: Mapping[str, _Rule] = {
     "columns": ("columns", list, _parse_columns),
     "where": ("where", str, str),
     "type": ("type", str, str),
+    "stream": ("stream", str, str),
     "json-as-text": ("json_as_text", bool, bool),
 }

@@ -1,4 +1,4 @@
-"""Asynchronous connections to PostgreSQL, and the COPY subprotocol that carries snapshots and replication."""
+"""Asynchronous connections to PostgreSQL, and the COPY subprotocol that carries replication."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,25 @@ from durable_streams_client.postgres.type_mapping import SESSION_SETTINGS
 Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 _CHUNK_BYTES = 64 * 1024
-_NO_TIMEOUTS = {"statement_timeout": "0", "idle_in_transaction_session_timeout": "0", "idle_session_timeout": "0"}
+_SETTINGS = {
+    **SESSION_SETTINGS,
+    # While the connector waits for an exclusive lock, the application's queries queue up after it.
+    "lock_timeout": "100ms",
+    # Waiting for a synchronous standby would prolong the locks of the connector's DDL.
+    "synchronous_commit": "local",
+    "statement_timeout": "0",
+    "idle_session_timeout": "0",
+    "transaction_timeout": "0",
+    "default_transaction_isolation": "read committed",
+    "default_transaction_read_only": "off",
+    "search_path": "pg_catalog",
+    "jit": "off",
+}
+"""The settings of every connection. They are set after connecting, because ``PGTZ`` overrides a startup option."""
+_APPLY_SETTINGS = """
+SELECT pg_catalog.set_config(name, value, false) FROM (VALUES {}) settings(name, value)
+WHERE pg_catalog.current_setting(name, true) IS NOT NULL
+"""
 
 
 def worker_name(slot_name: str) -> str:
@@ -27,13 +45,11 @@ def worker_name(slot_name: str) -> str:
 @contextlib.asynccontextmanager
 async def connect(config: SyncConfig, settings: Mapping[str, str], **parameters: str) -> AsyncIterator[Connection]:
     """Open a connection in autocommit mode, with the server ``settings`` and libpq ``parameters``."""
-    name = worker_name(config.slot_name)
-    merged = dsn.parse(config.dsn) | {"application_name": name} | parameters
-    options = (f"-c {key}={value}" for key, value in {**SESSION_SETTINGS, **_NO_TIMEOUTS, **settings}.items())
-    merged["options"] = " ".join([merged.get("options", ""), *options])
-    merged["client_encoding"] = SESSION_SETTINGS["client_encoding"]  # As a parameter, it overrides the options.
-    connection = await dsn.connect(config.dsn, **merged)
+    defaults = {"application_name": worker_name(config.slot_name), "client_encoding": "UTF8"}
+    connection = await dsn.connect(config.dsn, **defaults | parameters)
     try:
+        rows = sql.SQL(", ").join(sql.SQL("({}, {})").format(*item) for item in {**_SETTINGS, **settings}.items())
+        await connection.execute(sql.SQL(_APPLY_SETTINGS).format(rows))
         yield connection
     finally:
         await connection.close()
@@ -41,12 +57,22 @@ async def connect(config: SyncConfig, settings: Mapping[str, str], **parameters:
 
 def connect_for_replication(config: SyncConfig) -> contextlib.AbstractAsyncContextManager[Connection]:
     """Open a connection that accepts replication commands."""
-    timeout_ms = round(max(60, config.takeover_timeout_s) * 1000)
-    return connect(config, {"wal_sender_timeout": str(timeout_ms)}, replication="database")
+    # A connector that is paused delays a shutdown of PostgreSQL by this timeout. Creating a slot waits for row locks.
+    settings = {"wal_sender_timeout": str(round(max(10, config.takeover_timeout_s) * 1000)), "lock_timeout": "0"}
+    return connect(config, settings, replication="database")
+
+
+async def disable_conversion(connection: Connection) -> str:
+    """Make the server send text as it is stored, and return the name of the Python codec for it.
+
+    PostgreSQL would otherwise fail on a value that it cannot convert to UTF-8. ``SQL_ASCII`` is assumed to hold UTF-8.
+    """
+    await connection.execute("SELECT set_config('client_encoding', getdatabaseencoding(), false)")
+    return "utf-8" if connection.info.encoding == "ascii" else connection.info.encoding
 
 
 class CopyChannel:
-    """The messages of one ``COPY TO`` or ``START_REPLICATION`` command.
+    """The messages of one ``START_REPLICATION`` command.
 
     It uses psycopg's libpq wrapper, because psycopg's ``Copy`` cannot both receive and send. It reads from the socket
     only on demand, so a slow caller applies backpressure to the server.

@@ -5,6 +5,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
+from itertools import islice
 from typing import Literal, NamedTuple
 
 from prometheus_client import generate_latest
@@ -14,12 +15,13 @@ from prometheus_client.registry import Collector
 from durable_streams_client.errors import PostgresSyncError
 from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.slots import SlotStatus, read_slot_status
-from durable_streams_client.postgres.status import SyncStatus
+from durable_streams_client.postgres.status import MAX_READY_LAG_S, SyncStatus
 
 PREFIX = "durable_streams_postgres_"
 _SLOT_POLL_INTERVAL_S = 15.0
 _REQUEST_TIMEOUT_S = 5.0
 _MAX_REQUEST_BYTES = 16 * 1024
+_MAX_LISTED_PROBLEMS = 100
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +42,7 @@ METRICS = (
         "1 while this connector takes a snapshot or follows changes; 0 for a standby and while it reconnects.",
         lambda status, _: status.phase in ("snapshot", "streaming"),
     ),
-    MetricDefinition("changes_total", "counter", "Acknowledged change events.", lambda status, _: status.changes),
+    MetricDefinition("changes_total", "counter", "Acknowledged row changes.", lambda status, _: status.changes),
     MetricDefinition(
         "lag_bytes",
         "gauge",
@@ -50,8 +52,14 @@ METRICS = (
     MetricDefinition(
         "lag_seconds",
         "gauge",
-        "Age of the oldest received transaction that the cluster has not acknowledged.",
+        "Age of the oldest committed transaction that the streams may lack. It also grows while reconnecting.",
         lambda status, _: status.lag_s,
+    ),
+    MetricDefinition(
+        "problems",
+        "gauge",
+        "Tables and streams that are not being synced. The log and /readyz name them.",
+        lambda status, _: len(status.problems),
     ),
     MetricDefinition(
         "reconnects_total",
@@ -66,9 +74,15 @@ METRICS = (
         lambda _, slot: slot.retained_wal_bytes if slot else None,
     ),
     MetricDefinition(
+        "skipped_rows_total",
+        "counter",
+        "Rows left out because they are too large, are not valid text, or have an invalid route.",
+        lambda status, _: status.skipped_rows,
+    ),
+    MetricDefinition(
         "snapshot_rows", "gauge", "Rows read by the current or last snapshot.", lambda status, _: status.snapshot_rows
     ),
-    MetricDefinition("snapshots_total", "counter", "Completed snapshots.", lambda status, _: status.snapshots),
+    MetricDefinition("snapshots_total", "counter", "Completed table snapshots.", lambda status, _: status.snapshots),
     MetricDefinition(
         "transactions_total", "counter", "Acknowledged transactions.", lambda status, _: status.transactions
     ),
@@ -102,6 +116,14 @@ class SyncCollector(Collector):
             await asyncio.sleep(_SLOT_POLL_INTERVAL_S)
 
 
+def _describe(status: SyncStatus) -> Iterator[str]:
+    yield status.phase
+    if status.lag_s > MAX_READY_LAG_S:
+        yield f"the lag is {status.lag_s:.0f} seconds"
+    for subject, problem in islice(status.problems.items(), _MAX_LISTED_PROBLEMS):
+        yield f"{subject}: {problem}"
+
+
 async def start_ops_server(host: str, port: int, collector: SyncCollector, status: SyncStatus) -> asyncio.Server:
     """Serve ``/metrics``, ``/livez`` and ``/readyz`` on this event loop. Raises OSError if the address is unusable."""
 
@@ -112,8 +134,8 @@ async def start_ops_server(host: str, port: int, collector: SyncCollector, statu
             case b"/livez":
                 return HTTPStatus.OK, b"ok\n"
             case b"/readyz":
-                is_ready = status.phase in ("standby", "snapshot", "streaming")
-                return HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE, f"{status.phase}\n".encode()
+                code = HTTPStatus.OK if status.is_ready else HTTPStatus.SERVICE_UNAVAILABLE
+                return code, "".join(f"{line}\n" for line in _describe(status)).encode()
             case _:
                 return HTTPStatus.NOT_FOUND, b"not found; try /metrics, /livez or /readyz\n"
 

@@ -1,7 +1,7 @@
 """Parser for the messages of ``pgoutput``, PostgreSQL's logical replication plugin, without I/O.
 
-It handles protocol version 1 with values in text format and the client encoding UTF-8. The format is specified in the
-chapter "Logical Replication Message Formats" of the PostgreSQL manual.
+It handles protocol version 1 with values in text format. The format is specified in the chapter
+"Logical Replication Message Formats" of the PostgreSQL manual.
 """
 
 import enum
@@ -66,6 +66,7 @@ class Relation(msgspec.Struct, frozen=True):
     schema: str
     name: str
     columns: tuple[Column, ...]
+    has_full_identity: bool
 
 
 class Insert(msgspec.Struct, gc=False):
@@ -114,8 +115,10 @@ _unpack_begin = struct.Struct("!xQqI").unpack
 _unpack_commit = struct.Struct("!xxQQq").unpack
 
 
-def parse_message(payload: bytes) -> Message | None:
+def parse_message(payload: bytes, codec: str = "utf-8") -> Message | None:
     """Parse one message. Return None for Type and Origin messages, which the connector does not need.
+
+    Bytes that are invalid in ``codec`` become lone surrogates, so that only the encoding of their row fails.
 
     Raises:
         ValueError: The message is malformed or of an unknown kind.
@@ -123,9 +126,9 @@ def parse_message(payload: bytes) -> Message | None:
     kind = payload[:1]
     try:
         if kind == b"U":
-            return _parse_update(payload)
+            return _parse_update(payload, codec)
         if kind == b"I":
-            return Insert(_unpack_uint32(payload, 1)[0], _parse_tuple(payload, 6)[0])
+            return Insert(_unpack_uint32(payload, 1)[0], _parse_tuple(payload, 6, codec)[0])
         if kind == b"B":
             final_lsn, time_us, xid = _unpack_begin(payload)
             return Begin(final_lsn, time_us / 1e6 + _POSTGRES_EPOCH_S, xid)
@@ -133,9 +136,9 @@ def parse_message(payload: bytes) -> Message | None:
             commit_lsn, end_lsn, time_us = _unpack_commit(payload)
             return Commit(commit_lsn, end_lsn, time_us / 1e6 + _POSTGRES_EPOCH_S)
         if kind == b"D":
-            return Delete(_unpack_uint32(payload, 1)[0], _parse_tuple(payload, 6)[0])
+            return Delete(_unpack_uint32(payload, 1)[0], _parse_tuple(payload, 6, codec)[0])
         if kind == b"R":
-            return _parse_relation(payload)
+            return _parse_relation(payload, codec)
         if kind == b"T":
             return Truncate(struct.unpack_from(f"!{_unpack_uint32(payload, 1)[0]}I", payload, 6))
     except (struct.error, IndexError, ValueError) as error:
@@ -145,7 +148,7 @@ def parse_message(payload: bytes) -> Message | None:
     raise ValueError(f"cannot parse pgoutput message: unknown kind {kind!r}")
 
 
-def _parse_tuple(payload: bytes, position: int) -> tuple[Values, int]:
+def _parse_tuple(payload: bytes, position: int, codec: str) -> tuple[Values, int]:
     """Return the values of the TupleData at ``position``, and the position after it."""
     (count,) = _unpack_uint16(payload, position)
     position += 2
@@ -155,7 +158,7 @@ def _parse_tuple(payload: bytes, position: int) -> tuple[Values, int]:
         if kind == _TEXT:
             start = position + 5
             position = start + _unpack_uint32(payload, position + 1)[0]
-            values.append(payload[start:position].decode())
+            values.append(payload[start:position].decode(codec, "surrogateescape"))
         elif kind == _NULL:
             position += 1
             values.append(None)
@@ -169,32 +172,33 @@ def _parse_tuple(payload: bytes, position: int) -> tuple[Values, int]:
     return values, position
 
 
-def _parse_update(payload: bytes) -> Update:
+def _parse_update(payload: bytes, codec: str) -> Update:
     (oid,) = _unpack_uint32(payload, 1)
-    first, position = _parse_tuple(payload, 6)
+    first, position = _parse_tuple(payload, 6, codec)
     if payload[5] == _NEW_TUPLE:
         return Update(oid, None, first)
-    new, _ = _parse_tuple(payload, position + 1)
+    new, _ = _parse_tuple(payload, position + 1, codec)
     if UNCHANGED in new:
         # A TOAST value is never NULL, so None in the old row means that the column was not sent.
         new = [old if value is UNCHANGED and old is not None else value for old, value in zip(first, new, strict=True)]
     return Update(oid, first, new)
 
 
-def _parse_string(payload: bytes, position: int) -> tuple[str, int]:
+def _parse_string(payload: bytes, position: int, codec: str) -> tuple[str, int]:
     end = payload.index(0, position)
-    return payload[position:end].decode(), end + 1
+    return payload[position:end].decode(codec, "surrogateescape"), end + 1
 
 
-def _parse_relation(payload: bytes) -> Relation:
-    schema, position = _parse_string(payload, 5)
-    name, position = _parse_string(payload, position)
-    (count,) = _unpack_uint16(payload, position + 1)  # Skips the replica identity.
+def _parse_relation(payload: bytes, codec: str) -> Relation:
+    schema, position = _parse_string(payload, 5, codec)
+    name, position = _parse_string(payload, position, codec)
+    has_full_identity = payload[position] == ord("f")
+    (count,) = _unpack_uint16(payload, position + 1)
     position += 3
     columns = []
     for _ in range(count):
-        column_name, position = _parse_string(payload, position + 1)  # Skips the flags.
+        column_name, position = _parse_string(payload, position + 1, codec)  # Skips the flags.
         type_oid, _type_modifier = struct.unpack_from("!Ii", payload, position)
         position += 8
         columns.append(Column(column_name, type_oid))
-    return Relation(_unpack_uint32(payload, 1)[0], schema, name, tuple(columns))
+    return Relation(_unpack_uint32(payload, 1)[0], schema, name, tuple(columns), has_full_identity)

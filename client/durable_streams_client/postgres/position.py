@@ -1,7 +1,7 @@
-"""The connector's position in the WAL, which it stores in the stream, and the rule for resuming from it."""
+"""The position in the WAL that the connector stores in each stream, which lets it resume without duplicates."""
 
 import contextlib
-from dataclasses import dataclass
+import hashlib
 from typing import Any
 
 import msgspec
@@ -11,84 +11,44 @@ from durable_streams_client.state.events import Change, build_change, parse_even
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset
 
-MAX_POSITION_BYTES = 320
+MAX_POSITION_BYTES = 256
 """An upper bound for the size of a position event."""
-_POSITION_KEY = "position"
 
 
-class Position(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The point up to which the stream contains the database's changes. It is the last event of each append.
-
-    Attributes:
-        source: The identity of the WAL and the publication that ``lsn`` refers to.
-        fingerprint: The catalog's fingerprint at the last snapshot. It is empty if another snapshot is due.
-        lsn: The stream contains every transaction whose commit record starts before this position.
-        changes: The number of ``pgoutput`` changes that it contains of the transaction that commits at ``lsn``.
-        is_snapshot: Whether a snapshot is in progress. Replication cannot resume from such a position.
-    """
-
-    source: str
-    fingerprint: str
-    lsn: int
-    changes: int = 0
-    is_snapshot: bool = False
-
-    def encode(self) -> bytes:
-        """Encode the position as an event."""
-        return encode_bookkeeping(_POSITION_KEY, self)
-
-
-class IdleMark(msgspec.Struct, frozen=True):
-    """A record in the stream's metadata that the WAL from ``position`` to ``lsn`` has no synced change."""
-
-    position: Position
-    lsn: int
-
-
-@dataclass(frozen=True, slots=True)
-class SourceState:
-    """The state of the server that decides whether replication can resume.
+class Position(msgspec.Struct, frozen=True):
+    """The point up to which a stream contains the database's changes. It is the last event of each append.
 
     Attributes:
-        source: The system identifier, the timeline and the publication's OID.
-        wal_lsn: The end of the WAL.
-        slot_lsn: The position that the slot has confirmed, or None if the slot is missing or invalidated.
+        epoch: The session that wrote the append.
+        batch: The number of the append within that session.
+        lsn: The commit record of the stream's last transaction.
+        change: The number of the last ``pgoutput`` change of that transaction that the stream contains.
     """
 
-    source: str
-    wal_lsn: int
-    slot_lsn: int | None
+    epoch: int
+    batch: int
+    lsn: int
+    change: int
 
 
-def find_gap(position: Position, idle_mark: IdleMark | None, state: SourceState) -> str | None:
-    """Return why the slot cannot continue the stream without a gap, or None if it can."""
-    if position.is_snapshot:
-        return "the previous snapshot was interrupted"
-    if position.source != state.source:
-        return "the database system, its timeline or the publication has changed"
-    if state.slot_lsn is None:
-        return "the replication slot is missing or invalidated"
-    covered_lsn = idle_mark.lsn if idle_mark is not None and idle_mark.position == position else position.lsn
-    if state.slot_lsn > covered_lsn:
-        return "the replication slot is ahead of the stream"
-    if position.lsn > state.wal_lsn:
-        return "the stream is ahead of the database"
-    return None
+def position_key(main_stream: str) -> str:
+    """Return the event key of a connector's positions. Connectors that share a tenant's stream have different keys."""
+    return f"position-{hashlib.sha256(main_stream.encode()).hexdigest()[:8]}"
 
 
 def encode_bookkeeping(key: str, value: Any) -> bytes:
     """Encode one of the connector's own records as a change event, which readers ignore because of its type."""
-    return msgspec.json.encode(build_change("upsert", BOOKKEEPING_TYPE, key, value))
+    return msgspec.json.encode(build_change("delete" if value is None else "upsert", BOOKKEEPING_TYPE, key, value))
 
 
-async def read_position(stream: Stream, before: Offset | None = None) -> Position | None:
-    """Read backward from ``before`` or the tail, and return the last position, or None if the stream has none."""
-    async for page in stream.read_backward(before=before):
+async def read_position(stream: Stream, key: str, before: Offset) -> Position | None:
+    """Read backward from ``before``, and return the last position, or None if the stream has none."""
+    async for page in stream.read_backward(10, before=before):
         for event in reversed(parse_events(page.data)):
-            if isinstance(event, Change) and (event.type, event.key) == (BOOKKEEPING_TYPE, _POSITION_KEY):
+            if isinstance(event, Change) and (event.type, event.key) == (BOOKKEEPING_TYPE, key):
                 with contextlib.suppress(msgspec.ValidationError):
                     return msgspec.convert(event.value, Position)
-                return None  # Deleting the position requests a snapshot.
+                return None
     return None
 
 

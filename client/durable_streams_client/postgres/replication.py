@@ -1,23 +1,26 @@
-"""The replication loop, which turns the slot's transactions into appends and advances the slot."""
+"""The replication loop, which routes the slot's transactions to the streams and advances the slot."""
 
 import asyncio
 import contextlib
-import logging
 import struct
+from collections import deque
+from collections.abc import Iterator
 from datetime import UTC, datetime
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 import psycopg
+from msgspec.structs import replace
 from psycopg import sql
 
-from durable_streams_client.errors import DurableStreamError
-from durable_streams_client.postgres.batching import TransactionBatcher
-from durable_streams_client.postgres.catalog import Catalog
+from durable_streams_client.client import Client
+from durable_streams_client.postgres.batching import RowChange, TransactionBuffer
+from durable_streams_client.postgres.catalog import Table
 from durable_streams_client.postgres.config import SyncConfig
-from durable_streams_client.postgres.connection import CopyChannel, connect_for_replication
-from durable_streams_client.postgres.encoding import RowEncoder, encode_delete
+from durable_streams_client.postgres.connection import CopyChannel, connect_for_replication, disable_conversion
+from durable_streams_client.postgres.control import ControlStream
+from durable_streams_client.postgres.encoding import IncompleteChangeError, RowEncoder, encode_delete
 from durable_streams_client.postgres.pgoutput import (
-    UNCHANGED,
     Begin,
     Commit,
     Delete,
@@ -25,13 +28,13 @@ from durable_streams_client.postgres.pgoutput import (
     Relation,
     Truncate,
     Update,
-    Values,
     parse_message,
 )
-from durable_streams_client.postgres.position import IdleMark, Position, format_lsn
+from durable_streams_client.postgres.position import format_lsn
 from durable_streams_client.postgres.row_index import RowIndex
 from durable_streams_client.postgres.source import Source
-from durable_streams_client.postgres.status import SyncStatus
+from durable_streams_client.postgres.status import SyncStatus, get_unix_time_s
+from durable_streams_client.postgres.tables import TableTracker
 from durable_streams_client.postgres.tasks import race
 from durable_streams_client.postgres.writer import StreamWriter
 
@@ -42,203 +45,238 @@ _unpack_keepalive = struct.Struct("!xQ8x?").unpack
 _pack_status = struct.Struct("!cQQQq?").pack
 _POSTGRES_EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 
-log = logging.getLogger(__name__)
+_ACKNOWLEDGE_INTERVAL_S = 0.1
+_CATCH_UP_POLL_INTERVAL_S = 0.005
+_MAX_START_DELAY_S = 1.0
 
 
-class ChangeEncoder(NamedTuple):
-    """The encoder for the changes of one table. ``indexes`` selects the synced columns, or is None for all."""
+class _Decoder(NamedTuple):
+    """The encoder for a table's changes (None if they lack a necessary column), and whether they match the catalog."""
 
-    event_type: str
-    rows: RowEncoder
-    indexes: list[int] | None
-
-    def encode(self, change: Insert | Update | Delete, txid: str) -> list[bytes]:
-        """Return the events of a change. Raises ValueError if PostgreSQL has omitted a value that they need."""
-        if isinstance(change, Delete):
-            return [encode_delete(self.event_type, self.rows.key(self._select(change.old)), txid)]
-        new = self._select(change.new)
-        if UNCHANGED in new:
-            raise ValueError(f"a change of {self.event_type} lacks an unchanged TOAST value")
-        if isinstance(change, Insert):
-            return [self.rows.encode("insert", new, txid)]
-        return self.rows.encode_update(change.old and self._select(change.old), new, txid)
-
-    def _select(self, values: Values) -> Values:
-        return values if self.indexes is None else [values[index] for index in self.indexes]
+    table: Table
+    encoder: RowEncoder | None
+    is_exact: bool
 
 
 class Replicator:
-    """One replication session.
+    """The replication of one session, which starts at the checkpoint in the control stream.
 
-    Without ``until_lsn``, it runs until the tables need a snapshot. With it, it catches up to the position of that
-    snapshot, and omits the changes that it cannot encode, because the snapshot repairs their rows.
+    Attributes:
+        may_start: Set to start replication. It otherwise waits for a second, so that readers of a small database get
+            the existing rows before any change.
     """
 
     def __init__(
         self,
+        client: Client,
         config: SyncConfig,
         source: Source,
+        control: ControlStream,
+        tables: TableTracker,
         writer: StreamWriter,
         status: SyncStatus,
-        catalog: Catalog,
-        start: Position,
-        until_lsn: int | None = None,
+        wal_lsn: int,
     ) -> None:
-        self._config, self._source, self._writer, self._status = config, source, writer, status
-        self._start, self._until_lsn = start, until_lsn
-        self._tables = {table.oid: table for table in catalog.tables}
-        self._encoders: dict[int, ChangeEncoder] = {}
-        self._batcher = TransactionBatcher(start, config.max_append_bytes)
-        self._txid = ""
-        """The ID of the current transaction, or empty between transactions."""
-        self._received_lsn = start.lsn
-        """Every transaction that committed before this position has been passed to the batcher."""
-        self._may_send = asyncio.Event()
+        """Create the replicator. ``wal_lsn`` is the end of the WAL at the start of the session."""
+        assert control.checkpoint is not None
+        self._client, self._config, self._source, self._control = client, config, source, control
+        self._tables, self._writer, self._status, self._wal_lsn = tables, writer, status, wal_lsn
+        self.may_start = asyncio.Event()
+        self._channel: CopyChannel | None = None
+        self._received_lsn = control.checkpoint.lsn
+        """The writer has got every transaction that committed before this position."""
+        self._relations: dict[int, Relation] = {}
+        self._last_table: Table | None = None
+        self._decoders: dict[int, _Decoder] = {}
+        self._transaction = TransactionBuffer()
+        self._txid, self._commit_lsn, self._change_number = "", 0, 0
+        """The current transaction. Its ID is empty between transactions."""
+        self._inexact_types: set[str] = set()
+        """The event types whose rows the current transaction may leave wrong."""
+        self._index: RowIndex | None = None
+        self._transactions = 0
+        self._first_commit_time_s: float | None = None
+        """The number of transactions since the start of the last acknowledgement, and the time of the first one."""
+        self._wal_ends: deque[tuple[int, float]] = deque()
+        """The polled ends of the WAL that are not acknowledged, each with the Unix time of the poll."""
 
     async def run(self) -> None:
-        """Replicate. On return, every append is acknowledged."""
+        """Replicate until the session ends."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.may_start.wait(), _MAX_START_DELAY_S)
         command = sql.SQL("START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', publication_names {})").format(
-            sql.Identifier(self._config.slot_name), sql.SQL(format_lsn(self._start.lsn)), self._config.slot_name
+            sql.Identifier(self._config.slot_name), sql.SQL(format_lsn(self._received_lsn)), self._config.slot_name
         )
-        self._writer.on_idle = self._may_send.set
         async with connect_for_replication(self._config) as connection:
-            channel = CopyChannel(connection)
+            codec, channel = await disable_conversion(connection), CopyChannel(connection)
             await channel.start(command)
-            await race(
-                self._receive(channel),
-                self._send_when_idle(),
-                self._confirm_until_catalog_changes(channel),
-                self._advance_when_idle(),
-            )
-        await self._writer.drain()
+            self._channel = channel
+            try:
+                await race(self._receive(channel, codec), self._send_heartbeats(), self._acknowledge_continuously())
+            finally:
+                self._channel = None
+                self._transaction.clear()
 
-    async def _receive(self, channel: CopyChannel) -> None:
+    async def catch_up(self) -> None:
+        """Wait until the writer has got every transaction that PostgreSQL has flushed."""
+        lsn = await self._source.read_wal_lsn()
+        while self._received_lsn < lsn:
+            self.may_start.set()
+            self._send_status(wants_reply=True)
+            await asyncio.sleep(_CATCH_UP_POLL_INTERVAL_S)
+
+    @contextlib.contextmanager
+    def record_changes(self, index: RowIndex) -> Iterator[None]:
+        """Record the changes that are passed to the writer as recent changes in ``index``."""
+        self._index = index
+        try:
+            yield
+        finally:
+            self._index = None
+
+    async def acknowledge(self) -> None:
+        """Wait until the received transactions are in the streams, and advance the checkpoint in memory."""
+        lsn, transactions, self._transactions = self._received_lsn, self._transactions, 0
+        await self._writer.drain()
+        control = self._control
+        assert control.checkpoint is not None
+        if lsn >= control.checkpoint.lsn:
+            # All genuine positions of earlier sessions precede the end of the WAL at the start of this one.
+            min_epoch = control.epoch if lsn >= self._wal_lsn else control.checkpoint.min_epoch
+            control.set_checkpoint(replace(control.checkpoint, lsn=lsn, min_epoch=min_epoch))
+            self._status.acknowledged_lsn = lsn
+        self._status.transactions += transactions
+
+    async def confirm(self) -> None:
+        """Store the checkpoint, let the slot advance to it, and sample the end of the WAL for the lag."""
+        self._status.server_lsn = await self._source.read_wal_lsn()
+        self._wal_ends.append((self._status.server_lsn, get_unix_time_s()))
+        self._status.behind_since_s = self._status.behind_since_s or self._wal_ends[0][1]
+        assert self._control.checkpoint is not None
+        lsn = self._control.checkpoint.lsn
+        await self._control.save()
+        self._send_status(flushed_lsn=lsn)
+
+    async def _acknowledge_continuously(self) -> None:
+        while True:
+            while self._wal_ends and self._wal_ends[0][0] <= self._status.acknowledged_lsn:
+                self._wal_ends.popleft()
+            times = (self._first_commit_time_s, self._wal_ends[0][1] if self._wal_ends else None)
+            self._status.behind_since_s, self._first_commit_time_s = min(filter(None, times), default=None), None
+            await self.acknowledge()
+            await asyncio.sleep(_ACKNOWLEDGE_INTERVAL_S)
+
+    async def _send_heartbeats(self) -> None:
+        """Keep the WAL sender from timing out under backpressure, and ask how far it has decoded."""
+        while True:
+            self._send_status(wants_reply=True)
+            await asyncio.sleep(self._source.poll_interval_s)
+
+    def _send_status(self, *, flushed_lsn: int = 0, wants_reply: bool = False) -> None:
+        """Send a status message. The last one never has a flush position, which a synchronous standby would need."""
+        if self._channel is not None:
+            now_us = round((datetime.now(UTC) - _POSTGRES_EPOCH).total_seconds() * 1e6)
+            for lsn in dict.fromkeys((flushed_lsn, 0)):
+                self._channel.send(_pack_status(b"r", self._received_lsn, lsn, lsn, now_us, wants_reply))
+
+    async def _receive(self, channel: CopyChannel, codec: str) -> None:
         while frames := await channel.read():
             for frame in frames:
-                if frame[0] == _KEEPALIVE:
-                    sent_lsn, wants_reply = _unpack_keepalive(frame)
-                    if not self._txid:
-                        self._received_lsn = max(self._received_lsn, sent_lsn)
-                    if wants_reply:
-                        self._send_status(channel, wants_reply=False)
-                    can_continue = True
-                else:
-                    can_continue = await self._handle(frame[_XLOG_HEADER_BYTES:])
-                if not can_continue or (self._until_lsn is not None and self._received_lsn >= self._until_lsn):
-                    await self._flush()
-                    return
-                if self._batcher.ready:
-                    await self._send_ready()
-            self._may_send.set()
+                if frame[0] != _KEEPALIVE:
+                    await self._handle(frame[_XLOG_HEADER_BYTES:], codec)
+                    continue
+                sent_lsn, wants_reply = _unpack_keepalive(frame)
+                if not self._txid:
+                    self._received_lsn = max(self._received_lsn, sent_lsn)
+                if wants_reply:
+                    self._send_status()
         raise psycopg.OperationalError("the server has ended replication")
 
-    async def _handle(self, payload: bytes) -> bool:
-        """Process one ``pgoutput`` message. Return False if a snapshot must come before the next one."""
-        message = parse_message(payload)
+    async def _handle(self, payload: bytes, codec: str) -> None:
+        message = parse_message(payload, codec)
         if isinstance(message, (Update, Insert, Delete)):
-            if not self._batcher.skip_written_change():
-                encoder = self._encoders.get(message.oid)
-                try:
-                    events = encoder.encode(message, self._txid) if encoder else []
-                except ValueError as error:
-                    if self._until_lsn is None:
-                        log.warning("cannot encode a change", extra={"fields": {"error": str(error)}})
-                        return False
-                    events = []
-                self._batcher.add(events)
+            self._change_number += 1
+            if table := self._tables.by_oid.get(message.oid):
+                decoder = self._decoders.get(table.oid)
+                if decoder is None or decoder.table is not table:
+                    decoder = self._decoders[table.oid] = await self._build_decoder(table)
+                self._add_change(decoder, message)
         elif isinstance(message, Begin):
-            self._txid = str(message.xid)
-            self._received_lsn = max(self._received_lsn, message.final_lsn)
-            self._batcher.begin(message.final_lsn, message.commit_time_s)
+            self._txid, self._commit_lsn, self._change_number = str(message.xid), message.final_lsn, 0
+            self._first_commit_time_s = self._first_commit_time_s or message.commit_time_s
         elif isinstance(message, Commit):
+            await self._commit()
             self._txid, self._received_lsn = "", message.end_lsn
-            self._batcher.commit(message.end_lsn)
         elif isinstance(message, Relation):
-            return await self._define(message)
-        elif isinstance(message, Truncate) and not self._batcher.skip_written_change():
-            await self._truncate(message)
-        return True
+            self._define(message)
+        elif isinstance(message, Truncate):
+            for oid in message.oids:
+                self._change_number += 1
+                if table := self._tables.by_oid.get(oid):
+                    await self._truncate(table.config.event_type)
 
-    async def _define(self, relation: Relation) -> bool:
-        """Prepare for the changes of a table. Return False if the table differs from the last snapshot."""
-        self._encoders.pop(relation.oid, None)
-        table = self._tables.get(relation.oid)
-        if table is None:
-            # A partition is announced too, although its changes arrive under its root. An unknown one may be dropped
-            # before the next poll of the catalog, and then only a snapshot deletes its rows.
-            is_known = any(relation.oid in root.partition_oids for root in self._tables.values())
-            return is_known or self._until_lsn is not None
-        published = [(column.name, column.type_oid) for column in relation.columns]
-        if self._until_lsn is None and published != [(column.name, column.type_oid) for column in table.columns]:
-            return False
-        columns = table.select(relation.columns)
-        if set(table.key_columns) <= {column.name for column in columns}:
-            indexes = None if table.config.columns is None else list(map(relation.columns.index, columns))
-            rows = await table.build_encoder(self._source.connection, columns)
-            self._encoders[relation.oid] = ChangeEncoder(table.config.event_type, rows, indexes)
-        return True
+    def _define(self, relation: Relation) -> None:
+        self._relations[relation.oid] = relation
+        self._decoders.pop(relation.oid, None)
+        root, self._last_table = self._last_table, self._tables.by_oid.get(relation.oid)
+        # A partition is announced right after its root, under which its changes arrive. An unknown one may be dropped
+        # before the next poll of the catalog, and then only a snapshot deletes its rows.
+        if self._last_table is None and root is not None and root.kind == "p":
+            is_known = any(member.oid == relation.oid for member in root.members)
+            if not (is_known and relation.has_full_identity):
+                self._inexact_types.add(root.config.event_type)
 
-    async def _truncate(self, truncate: Truncate) -> None:
-        """Delete each row that readers have. After a restart in between, only the remaining rows are found."""
-        types = [self._tables[oid].config.event_type for oid in truncate.oids if oid in self._tables]
-        if types:
-            await self._flush()
-            with contextlib.closing(RowIndex(types)) as index:
-                await index.load(self._writer.stream, self._writer.offset)
-                index.apply(self._batcher.open_events)
-                for event_type in types:
-                    for key in index.iter_keys(event_type):
-                        self._batcher.add([encode_delete(event_type, key, self._txid)], ends_change=False)
-                        await self._send_ready()
-        self._batcher.add([])  # The TRUNCATE message itself counts as one change in the position.
+    async def _build_decoder(self, table: Table) -> _Decoder:
+        relation = self._relations[table.oid]
+        matches = [column for column in relation.columns if table.needs(column.name)] == table.columns
+        try:
+            encoder = await table.build_encoder(self._source.connection, list(relation.columns))
+        except ValueError:
+            return _Decoder(table, None, is_exact=False)
+        return _Decoder(table, encoder, matches and relation.has_full_identity)
 
-    async def _flush(self) -> None:
-        """Send the complete transactions, and wait until they are acknowledged."""
-        self._batcher.seal()
-        await self._send_ready()
-        await self._writer.drain()
-
-    async def _send_ready(self) -> None:
-        while self._batcher.ready:
-            await self._writer.write(self._batcher.ready.popleft())
-
-    async def _send_when_idle(self) -> None:
-        """Send a partial batch whenever none is in flight, so that batches grow with the load and not with a timer."""
-        while True:
-            await self._may_send.wait()
-            self._may_send.clear()
-            if self._writer.is_idle:
-                self._batcher.seal()
-                await self._send_ready()
-
-    async def _confirm_until_catalog_changes(self, channel: CopyChannel) -> None:
-        """Confirm the acknowledged position, even under backpressure. Return if the catalog has changed."""
-        while self._until_lsn is not None or self._source.catalog.matches(self._start.fingerprint):
-            self._send_status(channel, wants_reply=True)
-            oldest_s = self._writer.oldest_commit_time_s or self._batcher.oldest_commit_time_s
-            self._status.lag_s = max(0.0, datetime.now(UTC).timestamp() - oldest_s) if oldest_s else 0.0
-            await asyncio.sleep(self._source.poll_interval_s)
-
-    def _send_status(self, channel: CopyChannel, *, wants_reply: bool) -> None:
-        lsn = self._status.acknowledged_lsn = self._writer.covered_lsn
-        now_us = round((datetime.now(UTC) - _POSTGRES_EPOCH).total_seconds() * 1e6)
-        channel.send(_pack_status(b"r", max(lsn, self._received_lsn), lsn, lsn, now_us, wants_reply))
-
-    async def _advance_when_idle(self) -> None:
-        """While nothing is appended, let the slot pass the WAL of other tables, and check that the stream is intact."""
-        writer = self._writer
-        while True:
-            position = writer.position
-            await asyncio.sleep(self._source.poll_interval_s)
-            if position is None or position != writer.position:
-                continue
+    def _add_change(self, decoder: _Decoder, message: Insert | Update | Delete) -> None:
+        event_type = decoder.table.config.event_type
+        if not decoder.is_exact:
+            self._inexact_types.add(event_type)
+        if decoder.encoder is not None:
             try:
-                head = await writer.check_stream()
-                is_drained = writer.is_idle and self._batcher.oldest_commit_time_s is None and not self._txid
-                # While catching up, omitted changes make a part of the WAL look idle.
-                is_idle = is_drained and position == writer.position and self._until_lsn is None
-                if is_idle and self._received_lsn > writer.covered_lsn:
-                    await writer.mark_idle(IdleMark(position, self._received_lsn), head)
-            except DurableStreamError as error:
-                if not (error.retryable or error.maybe_applied):
-                    raise
+                for path, data in decoder.encoder.encode_change(message, self._txid, self._status.report_skipped_row):
+                    self._transaction.add(path, RowChange(data, self._commit_lsn, self._change_number))
+            except IncompleteChangeError:
+                self._inexact_types.add(event_type)
+
+    async def _truncate(self, event_type: str) -> None:
+        """Delete each row that readers have. After a restart in between, only the remaining rows are found."""
+        if self._control.tables[event_type].needs_snapshot:
+            self._inexact_types.add(event_type)  # A snapshot in progress may have read rows that are now gone.
+        await self._writer.drain()
+        with contextlib.closing(RowIndex(event_type)) as index:
+            await index.load(self._client, self._control.find_streams(event_type))
+            for path, changes in self._transaction:
+                for change in changes:
+                    index.apply(path, change.data)
+                    await asyncio.sleep(0)
+            for (path, key), (next_path, _) in pairwise(chain(index.iter_rows(), [("", "")])):
+                data = encode_delete(event_type, key, self._txid)
+                self._transaction.add(path, RowChange(data, self._commit_lsn, self._change_number, path == next_path))
+                await asyncio.sleep(0)
+
+    async def _commit(self) -> None:
+        """Pass the transaction to the writer, without yielding within a part that fits into one append."""
+        for path, changes in self._transaction:
+            size = 0
+            for change in changes:
+                self._writer.write(path, change)
+                if self._index is not None:
+                    self._index.add_recent(path, change.data)
+                size += len(change.data)
+                if size > self._config.max_append_bytes:
+                    size = 0
+                    await asyncio.sleep(0)
+                    await self._writer.wait_for_space()
+            await self._writer.wait_for_space()
+        self._transaction.clear()
+        self._transactions += 1
+        while self._inexact_types:
+            self._tables.invalidate(self._inexact_types.pop(), "a change does not match the table's definition")

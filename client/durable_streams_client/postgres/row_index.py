@@ -1,129 +1,118 @@
-"""An on-disk index of the rows that readers of the stream have, for resnapshots and ``TRUNCATE``."""
+"""An on-disk index of the rows that readers of the streams have, for snapshots, ``TRUNCATE`` and verification."""
 
 import contextlib
 import hashlib
-import sqlite3
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Literal
 
 import msgspec
 
-from durable_streams_client.postgres.config import BOOKKEEPING_TYPE
-from durable_streams_client.postgres.position import encode_bookkeeping
-from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import START, Offset
+from durable_streams_client.client import Client
+from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.postgres.batching import open_temporary_database
+from durable_streams_client.postgres.encoding import Event, decode_events
+from durable_streams_client.postgres.tasks import for_each
+from durable_streams_client.types import START, Offset, is_json
 
 Difference = Literal["missing", "equal", "changed", "has_extra_fields"]
 
-_TYPES_KEY = "types"
+_SCHEMA = """
+CREATE TABLE rows (path TEXT, key TEXT, digest BLOB, shape INTEGER, PRIMARY KEY (key, path)) WITHOUT ROWID;
+CREATE TABLE recent (path TEXT, key TEXT, value BLOB, PRIMARY KEY (key, path));
+"""
 
-
-class _Headers(msgspec.Struct, gc=False):
-    operation: Literal["insert", "update", "upsert", "delete"] | None = None
-    control: str | None = None
-
-
-class _Event(msgspec.Struct, gc=False):
-    headers: _Headers
-    type: str = ""
-    key: str = ""
-    value: msgspec.Raw = msgspec.Raw(b"{}")
-
-
-_split_page = msgspec.json.Decoder(list[msgspec.Raw]).decode
-_decode_event = msgspec.json.Decoder(_Event).decode
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def encode_synced_types(types: Iterable[str]) -> bytes:
-    """Encode the record of the event types that belong to the connector. Events of other types are left alone."""
-    return encode_bookkeeping(_TYPES_KEY, {"types": sorted(types)})
-
-
 class RowIndex:
-    """The key, a digest of the last value and the field names of each row, in a temporary SQLite file.
+    """The stream, the key, a digest of the last value and the field names of each row of one event type.
 
-    Attributes:
-        synced_types: The types in the last record of ``encode_synced_types``.
+    The index also records *recent* changes, which replication writes while a table is being compared with it.
     """
 
-    def __init__(self, types: Collection[str] | None = None) -> None:
-        """Create an empty index of the rows of ``types``, or of all rows."""
-        self._types = types
-        self.synced_types: list[str] = []
+    def __init__(self, event_type: str) -> None:
+        self._type = event_type
+        self._offsets: dict[str, Offset] = {}
         self._shapes: list[frozenset[str]] = []
         """The distinct sets of field names. A row stores an index into this list."""
         self._shape_ids: dict[frozenset[str], int] = {}
-        self._db = sqlite3.connect("")  # SQLite deletes the file even if the process is killed.
+        self._db = open_temporary_database(_SCHEMA)
         self._db.create_function("merge_shapes", 2, lambda a, b: self._intern(self._shapes[a] | self._shapes[b]))
-        self._db.executescript("""
-            PRAGMA journal_mode = OFF;
-            PRAGMA cache_size = -32768;
-            CREATE TABLE rows (type TEXT, key TEXT, digest BLOB, shape INTEGER, PRIMARY KEY (type, key)) WITHOUT ROWID;
-        """)
 
     def close(self) -> None:
         """Delete the index."""
         self._db.close()
 
-    async def load(self, stream: Stream, end: Offset) -> None:
-        """Apply the stream's events from its start to at least ``end``."""
-        offset = START
-        while offset == START or offset < end:
-            page = await stream.read(offset)
-            self.apply(_split_page(page.data))
-            offset = page.next_offset
-            if page.up_to_date:
-                return
+    async def load(self, client: Client, paths: Iterable[str], *, as_recent: bool = False) -> None:
+        """Read the events that this index has not read yet, and apply them or record them as recent changes."""
 
-    def apply(self, messages: Iterable[bytes | msgspec.Raw]) -> None:
-        """Apply events as a reader does, and skip other messages."""
-        for message in messages:
-            try:
-                self._apply(_decode_event(message))
-            except msgspec.DecodeError:
-                continue
+        async def load_stream(path: str) -> None:
+            stream = client.stream(path)
+            with contextlib.suppress(StreamNotFoundError):
+                while is_json((page := await stream.read(self._offsets.get(path, START))).content_type):
+                    (self.add_recent if as_recent else self.apply)(path, page.data.strip()[1:-1])
+                    self._offsets[path] = page.next_offset
+                    if page.up_to_date:
+                        return
 
-    def has_rows(self, event_type: str) -> bool:
-        """Return whether any row has this type."""
-        return self._db.execute("SELECT 1 FROM rows WHERE type = ? LIMIT 1", (event_type,)).fetchone() is not None
+        await for_each(paths, load_stream)
 
-    def pop(self, message: bytes) -> Difference:
-        """Remove the row that an event would write, and return how that row differs from the event's value."""
-        event = _decode_event(message)
-        key = (event.type, event.key)
-        row = self._db.execute("SELECT digest, shape FROM rows WHERE type = ? AND key = ?", key).fetchone()
+    def apply(self, path: str, data: bytes) -> None:
+        """Apply comma-separated events as a reader does, and skip other messages."""
+        for event in decode_events(data):
+            if event.headers.control == "reset":
+                self._db.execute("DELETE FROM rows WHERE path = ?", (path,))
+            elif event.type == self._type and event.headers.operation == "delete":
+                self._db.execute("DELETE FROM rows WHERE key = ? AND path = ?", (event.key, path))
+            elif event.type == self._type and event.headers.operation:
+                with contextlib.suppress(msgspec.DecodeError):
+                    self._add_row(path, event)
+
+    def add_recent(self, path: str, data: bytes) -> None:
+        """Record comma-separated events as the latest changes of their rows."""
+        for event in decode_events(data):
+            if event.type == self._type:
+                value = None if event.headers.operation == "delete" else bytes(event.value)
+                self._db.execute("REPLACE INTO recent VALUES (?, ?, ?)", (path, event.key, value))
+
+    def is_recent(self, key: str) -> bool:
+        """Return whether a row has a recent change in any stream."""
+        return self._db.execute("SELECT 1 FROM recent WHERE key = ?", (key,)).fetchone() is not None
+
+    def pop(self, path: str, key: str, value: bytes) -> Difference:
+        """Remove a row, and return how it differs from ``value``, which is a JSON object."""
+        row = self._db.execute("SELECT digest, shape FROM rows WHERE key = ? AND path = ?", (key, path)).fetchone()
         if row is None:
             return "missing"
-        self._db.execute("DELETE FROM rows WHERE type = ? AND key = ?", key)
-        if not self._shapes[row[1]] <= _decode_fields(event.value).keys():
+        self._db.execute("DELETE FROM rows WHERE key = ? AND path = ?", (key, path))
+        if self._has_extra_fields(row[1], value):
             return "has_extra_fields"
-        return "equal" if row[0] == _digest(event.value) else "changed"
+        return "equal" if row[0] == _digest(value) else "changed"
 
-    def iter_keys(self, event_type: str) -> Iterator[str]:
-        """Yield the keys of the rows of one type."""
-        return (key for (key,) in self._db.execute("SELECT key FROM rows WHERE type = ?", (event_type,)))
+    def iter_rows(self) -> Iterator[tuple[str, str]]:
+        """Yield the path and the key of each row, ordered by path."""
+        return self._db.execute("SELECT path, key FROM rows ORDER BY path")
 
-    def _apply(self, event: _Event) -> None:
-        operation = event.headers.operation
-        if operation is None:
-            if event.headers.control == "reset":
-                self._db.execute("DELETE FROM rows")
-        elif event.type == BOOKKEEPING_TYPE:
-            if event.key == _TYPES_KEY:
-                with contextlib.suppress(KeyError):
-                    self.synced_types = msgspec.json.decode(event.value, type=dict[str, list[str]])["types"]
-        elif self._types is not None and event.type not in self._types:
-            return
-        elif operation == "delete":
-            self._db.execute("DELETE FROM rows WHERE type = ? AND key = ?", (event.type, event.key))
-        else:
-            # Readers merge values, so a row has every field that was written since its last deletion.
-            self._db.execute(
-                "INSERT INTO rows VALUES (?, ?, ?, ?) ON CONFLICT (type, key) DO UPDATE SET digest = excluded.digest, "
-                "shape = CASE shape WHEN excluded.shape THEN shape ELSE merge_shapes(shape, excluded.shape) END",
-                (event.type, event.key, _digest(event.value), self._intern(frozenset(_decode_fields(event.value)))),
-            )
+    def iter_stale_rows(self) -> Iterator[tuple[str, str, bytes | None]]:
+        """Yield the remaining rows that recent changes have not repaired, each with its right value or None."""
+        for path, key, shape in self._db.execute("SELECT path, key, shape FROM rows"):
+            # This lookup must see the changes that arrive while the caller iterates.
+            recent = self._db.execute("SELECT value FROM recent WHERE key = ? AND path = ?", (key, path)).fetchone()
+            if recent is None:
+                yield path, key, None
+            elif recent[0] is not None and self._has_extra_fields(shape, recent[0]):
+                yield path, key, recent[0]
+
+    def _add_row(self, path: str, event: Event) -> None:
+        # Readers merge values, so a row has every field that was written since its last deletion.
+        self._db.execute(
+            "INSERT INTO rows VALUES (?, ?, ?, ?) ON CONFLICT (key, path) DO UPDATE SET digest = excluded.digest, "
+            "shape = CASE shape WHEN excluded.shape THEN shape ELSE merge_shapes(shape, excluded.shape) END",
+            (path, event.key, _digest(event.value), self._intern(frozenset(_decode_fields(event.value)))),
+        )
+
+    def _has_extra_fields(self, shape: int, value: bytes) -> bool:
+        return not self._shapes[shape] <= _decode_fields(value).keys()
 
     def _intern(self, shape: frozenset[str]) -> int:
         if shape not in self._shape_ids:
@@ -132,5 +121,5 @@ class RowIndex:
         return self._shape_ids[shape]
 
 
-def _digest(value: msgspec.Raw) -> bytes:
+def _digest(value: bytes | msgspec.Raw) -> bytes:
     return hashlib.blake2b(memoryview(value), digest_size=16).digest()

@@ -45,7 +45,7 @@ class SlotStatus:
     Attributes:
         slot: The name of the slot and the publication.
         state: ``active`` if changes are being read, ``inactive``, ``missing``, or ``lost`` if WAL that the slot needs
-            was removed. The slot is inactive during a snapshot.
+            was removed.
         has_active_connector: Whether a connector holds the lock that makes it the active one.
         standbys: The number of connectors that wait for that lock.
         position: The LSN before which all changes are in the stream.
@@ -116,6 +116,7 @@ async def drop_slot(dsn: str, slot_name: str) -> None:
 async def _connect(dsn: str, verb: str) -> AsyncIterator[Connection]:
     try:
         async with await connect(dsn, client_encoding="UTF8") as connection:
+            await connection.execute("SET lock_timeout = '500ms'")
             yield connection
     except psycopg.Error as error:
         raise PostgresSyncError(f"cannot {verb} the replication slot: {' '.join(str(error).split())}") from None

@@ -1,130 +1,195 @@
-"""Consistent snapshots of the synced tables, written as the difference from the rows in the stream."""
+"""Snapshots of single tables, which run concurrently with replication and write only the differences.
 
+Replication writes whole rows. A row that it writes during a snapshot is therefore right, and the snapshot skips it.
+Every other row has not changed since the start, so it does not matter when the scan reads it. The method is similar to
+that of Andreakis and Papapanagiotou, "DBLog: A Watermark Based Change-Data-Capture Framework" (2020).
+"""
+
+import asyncio
 import contextlib
-import secrets
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
+import logging
 
+import psycopg
 from msgspec.structs import replace
-from psycopg import sql
 
-from durable_streams_client.postgres.batching import TARGET_BATCH_BYTES, Batch
-from durable_streams_client.postgres.catalog import Catalog, Table, read_catalog
+from durable_streams_client.client import Client
+from durable_streams_client.postgres.batching import RowChange
+from durable_streams_client.postgres.catalog import Table
 from durable_streams_client.postgres.config import SyncConfig
-from durable_streams_client.postgres.connection import Connection, CopyChannel, connect, connect_for_replication
-from durable_streams_client.postgres.copy_text import parse_copy_rows
-from durable_streams_client.postgres.encoding import RowEncoder, encode_delete
+from durable_streams_client.postgres.connection import Connection
+from durable_streams_client.postgres.control import ControlStream
+from durable_streams_client.postgres.encoding import RowEncoder, encode_delete, encode_write
 from durable_streams_client.postgres.pgoutput import Values
-from durable_streams_client.postgres.position import MAX_POSITION_BYTES, Position, parse_lsn
-from durable_streams_client.postgres.row_index import RowIndex, encode_synced_types
+from durable_streams_client.postgres.replication import Replicator
+from durable_streams_client.postgres.row_index import RowIndex
+from durable_streams_client.postgres.scan import TableScanner
 from durable_streams_client.postgres.status import SyncStatus
-from durable_streams_client.postgres.writer import StreamWriter
+from durable_streams_client.postgres.tables import TableTracker
+from durable_streams_client.postgres.tasks import for_each
+from durable_streams_client.postgres.writer import MAX_BUFFERED_BYTES, StreamWriter
 
-_START = b'{"headers":{"control":"snapshot-start"}}'
-_END = b'{"headers":{"control":"snapshot-end"}}'
+_MAX_QUEUED_BYTES = MAX_BUFFERED_BYTES // 2
+"""A snapshot leaves the rest of the writer's buffer to replication."""
+_WRITER_POLL_INTERVAL_S = 0.05
+_WRITER_POLLS = 40
+_WRITERS = """
+SELECT virtualtransaction, pid FROM pg_locks
+WHERE relation = ANY(%s::oid[]) AND mode = 'RowExclusiveLock' AND granted
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+"""
 
-
-@dataclass(frozen=True, slots=True)
-class Snapshot:
-    """An open transaction that sees exactly the transactions that committed before ``lsn``."""
-
-    connection: Connection
-    lsn: int
-    catalog: Catalog
-
-
-@contextlib.asynccontextmanager
-async def open_snapshot(config: SyncConfig, *, creates_slot: bool) -> AsyncIterator[Snapshot]:
-    """Open a snapshot, either by creating the connector's slot or with a temporary one."""
-    if creates_slot:
-        slot: sql.Composable = sql.Identifier(config.slot_name)
-    else:
-        slot = sql.Identifier(f"durable_streams_snapshot_{secrets.token_hex(8)}") + sql.SQL(" TEMPORARY")
-    # With row_security off, a policy that would hide rows raises an error. Replication does not apply policies.
-    async with connect(config, {"row_security": "off", "lock_timeout": "0"}) as connection:
-        async with connect_for_replication(config) as replication:
-            create = sql.SQL("CREATE_REPLICATION_SLOT {} LOGICAL pgoutput (SNAPSHOT 'export')").format(slot)
-            _, lsn, name, _ = (await (await replication.execute(create)).fetchall())[0]
-            await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-            await connection.execute(sql.SQL("SET TRANSACTION SNAPSHOT {}").format(name))
-        catalog = await read_catalog(connection, config)
-        # A table that is rewritten after the snapshot was taken looks empty in it.
-        tables = sql.SQL(", ").join(table.target for table in catalog.tables)
-        await connection.execute(sql.SQL("LOCK TABLE {} IN ACCESS SHARE MODE").format(tables))
-        yield Snapshot(connection, parse_lsn(lsn), catalog)
+log = logging.getLogger(__name__)
 
 
-class SnapshotCopier:
-    """The writer of the events that turn the stream's rows into those of one snapshot."""
+class _PostponedError(Exception):
+    """The snapshot of a table cannot be completed now. The message, if any, is a problem to report."""
+
+
+class Snapshotter:
+    """The task that takes a snapshot of each table that needs one, one table at a time."""
 
     def __init__(
-        self, snapshot: Snapshot, source: str, writer: StreamWriter, max_append_bytes: int, status: SyncStatus
+        self,
+        client: Client,
+        config: SyncConfig,
+        control: ControlStream,
+        tables: TableTracker,
+        replicator: Replicator,
+        writer: StreamWriter,
+        status: SyncStatus,
     ) -> None:
-        self._snapshot, self._writer, self._status = snapshot, writer, status
-        self._position = Position(source, snapshot.catalog.fingerprint, snapshot.lsn, is_snapshot=True)
-        self._max_bytes = min(TARGET_BATCH_BYTES, max_append_bytes - MAX_POSITION_BYTES)
-        self._events: list[bytes] = []
-        self._bytes = 0
+        self._client, self._config, self._control, self._status = client, config, control, status
+        self._tables, self._replicator, self._writer = tables, replicator, writer
+        self._type, self._generation = "", 0
+        """The event type of the current snapshot, and its generation at the start."""
 
     async def run(self) -> None:
-        """Write the events, and wait until they are acknowledged."""
-        tables = self._snapshot.catalog.tables
-        types = {table.config.event_type for table in tables}
-        self._status.snapshot_estimated_rows = sum([await self._estimate_rows(table) for table in tables])
-        with contextlib.closing(RowIndex()) as index:
-            await index.load(self._writer.stream, self._writer.offset)
-            # A table that is no longer synced stays in the record until its rows are deleted.
-            owned_types = types.union(index.synced_types)
-            await self._add([_START, encode_synced_types(owned_types)])
-            for table in tables:
-                await self._copy(table, index)
-            for event_type in sorted(owned_types):
-                for key in index.iter_keys(event_type):
-                    await self._add([encode_delete(event_type, key)])
-        await self._add([encode_synced_types(types), _END])
-        await self._writer.write(Batch(self._events, replace(self._position, is_snapshot=False)))
-        await self._writer.drain()
+        """Take snapshots until the session ends."""
+        while True:
+            self._tables.has_work.clear()
+            for event_type in [*self._control.tables]:
+                state = self._control.tables[event_type]
+                if state.needs_snapshot and (state.version is None or event_type in self._tables.ready):
+                    await self._try_snapshot(event_type)
+            self._status.phase = "streaming"
+            self._replicator.may_start.set()
+            await self._tables.has_work.wait()
 
-    async def _estimate_rows(self, table: Table) -> int:
-        explain = sql.SQL("EXPLAIN (FORMAT JSON) SELECT FROM {}{}").format(table.target, table.where)
-        ((plans,),) = await (await self._snapshot.connection.execute(explain)).fetchall()
-        return int(plans[0]["Plan"]["Plan Rows"])
+    async def _try_snapshot(self, event_type: str) -> None:
+        status, problem = self._status, None
+        status.phase, status.snapshot_table = "snapshot", event_type
+        status.snapshot_rows = status.snapshot_estimated_rows = 0
+        try:
+            await self._snapshot(event_type)
+        except _PostponedError as error:
+            problem = str(error) or None
+        except psycopg.Error as error:
+            if error.sqlstate is None:  # The connection has failed.
+                raise
+            problem = f"cannot read the table: {error.diag.message_primary}"
+        status.report(f"snapshot of {event_type}", problem)
+
+    async def _snapshot(self, event_type: str) -> None:
+        await self._tables.refresh()
+        await self._replicator.catch_up()
+        self._type, self._generation = event_type, self._tables.generations[event_type]
+        table = self._tables.ready.get(event_type)
+        if (table.version if table else None) != self._control.tables[event_type].version:
+            raise _PostponedError
+        log.info("starting a snapshot", extra={"fields": {"type": event_type}})
+        with contextlib.closing(RowIndex(event_type)) as index, self._replicator.record_changes(index):
+            await self._writer.drain()
+            await index.load(self._client, self._control.find_streams(event_type))
+            if table is not None:
+                await self._copy(table, index)
+                # If the table was replaced or altered during the scan, rows that still exist may appear to be gone.
+                await self._tables.refresh()
+                await self._replicator.catch_up()
+            await self._remove_stale_rows(index)
+        await self._replicator.acknowledge()
+        await self._finish(table)
 
     async def _copy(self, table: Table, index: RowIndex) -> None:
-        self._status.snapshot_table = table.config.name
-        columns = table.select(table.columns)
-        encoder = await table.build_encoder(self._snapshot.connection, columns)
-        event_type = table.config.event_type
-        has_rows = index.has_rows(event_type)
-        names = sql.SQL(", ").join(sql.Identifier(column.name) for column in columns)
-        channel = CopyChannel(self._snapshot.connection)
-        await channel.start(sql.SQL("COPY (SELECT {} FROM {}{}) TO STDOUT").format(names, table.target, table.where))
-        while lines := await channel.read():
-            for row in parse_copy_rows(b"".join(lines)):
-                await self._add(
-                    diff_row(index, encoder, event_type, row) if has_rows else [encoder.encode("insert", row)]
-                )
-            self._status.snapshot_rows += len(lines)
+        async with TableScanner.open(self._config, table) as scanner:
+            await _wait_for_writers(scanner.connection, table)
+            self._status.snapshot_estimated_rows = await scanner.estimate_rows()
+            async for rows in scanner.iter_chunks():
+                # Without this, readers could see a row before the replicated changes that lead up to it.
+                await self._replicator.catch_up()
+                await self._writer.wait_for_space(_MAX_QUEUED_BYTES)
+                self._check_generation()
+                for row in rows:
+                    self._copy_row(scanner.encoder, row, index)
+                self._status.snapshot_rows += len(rows)
 
-    async def _add(self, events: list[bytes]) -> None:
-        """Buffer events that must stay in one append."""
-        size = sum(map(len, events)) + len(events)
-        if self._events and self._bytes + size > self._max_bytes:
-            await self._writer.write(Batch(self._events, self._position))
-            self._events, self._bytes = [], 0
-        self._events += events
-        self._bytes += size
+    def _copy_row(self, encoder: RowEncoder, row: Values, index: RowIndex) -> None:
+        try:
+            path, key, value = encoder.route(row), encoder.key(row), encoder.encode_value(row)
+        except ValueError as error:
+            self._status.report_skipped_row(self._type, encoder.describe(row), str(error))
+            return
+        if path is None or index.is_recent(key):
+            return
+        match index.pop(path, key, value):
+            case "missing":
+                self._writer.write(path, RowChange(encode_write("insert", self._type, key, value)))
+            case "changed":
+                self._writer.write(path, RowChange(encode_write("update", self._type, key, value)))
+            case "has_extra_fields":
+                self._replace_row(path, key, value)
+            case "equal":
+                pass
+
+    async def _remove_stale_rows(self, index: RowIndex) -> None:
+        for count, (path, key, value) in enumerate(index.iter_stale_rows(), 1):
+            self._check_generation()
+            self._replace_row(path, key, value)
+            if count % 1_000 == 0:
+                await asyncio.sleep(0)
+                await self._writer.wait_for_space(_MAX_QUEUED_BYTES)
+
+    def _replace_row(self, path: str, key: str, value: bytes | None) -> None:
+        """Delete a row, and insert ``value`` if there is one. Readers merge updates, so those cannot remove a field."""
+        data = encode_delete(self._type, key)
+        if value is not None:
+            data += b"," + encode_write("insert", self._type, key, value)
+        self._writer.write(path, RowChange(data))
+
+    async def _finish(self, table: Table | None) -> None:
+        event_type, control = self._type, self._control
+        self._check_generation()
+        if control.tables[event_type].needs_compaction:
+            if self._config.compact:
+                await for_each(control.find_streams(event_type), self._writer.request_compaction)
+            log.warning(
+                "excluded columns and rows remain in the history of the streams until those are compacted",
+                extra={"fields": {"type": event_type, "compaction_requested": self._config.compact}},
+            )
+            self._check_generation()
+        state = replace(control.tables[event_type], needs_snapshot=False, needs_compaction=False)
+        control.set_table(event_type, replace(state, routes=(table.template,)) if table else None)
+        await control.save()
+        self._status.snapshots += 1
+        log.info("snapshot complete", extra={"fields": {"type": event_type, "rows": self._status.snapshot_rows}})
+
+    def _check_generation(self) -> None:
+        if self._tables.generations[self._type] != self._generation:
+            raise _PostponedError
 
 
-def diff_row(index: RowIndex, encoder: RowEncoder, event_type: str, row: Values) -> list[bytes]:
-    """Remove a row from the index, and return the events that bring readers up to date with it."""
-    insert = encoder.encode("insert", row)
-    match index.pop(insert):
-        case "missing":
-            return [insert]
-        case "equal":
-            return []
-        case "changed":
-            return [encoder.encode("update", row)]
-        case "has_extra_fields":  # Readers merge an update into the row, so only a deletion removes a field.
-            return [encode_delete(event_type, encoder.key(row)), insert]
+async def _wait_for_writers(connection: Connection, table: Table) -> None:
+    """Wait for the transactions that are writing to a table now.
+
+    Such a transaction may have been replicated although it is not visible yet, or it may have changed rows before the
+    table was published. Either way, the scan must see its rows.
+    """
+    oids = [member.oid for member in table.members]
+    writers = set(await (await connection.execute(_WRITERS, (oids,))).fetchall())
+    for _ in range(_WRITER_POLLS):
+        if not writers:
+            return
+        await asyncio.sleep(_WRITER_POLL_INTERVAL_S)
+        writers &= set(await (await connection.execute(_WRITERS, (oids,))).fetchall())
+    if writers:
+        pids = ", ".join(sorted({str(pid or "a prepared transaction") for _, pid in writers}))
+        raise _PostponedError(f"waiting for open transactions that have written to the table (process IDs: {pids})")

@@ -1,8 +1,16 @@
 """Concurrency of the connector's long-running coroutines."""
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+_CONCURRENCY = 8
+
+
+class SessionInterruptedError(Exception):
+    """The connector must start a new session, because its view of the streams or the database is out of date."""
 
 
 async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
@@ -17,3 +25,19 @@ async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
     for task in tasks:
         if task in done:
             task.result()
+
+
+async def for_each(items: Iterable[T], action: Callable[[T], Awaitable[object]]) -> None:
+    """Run an action for each item, several at a time. The first error cancels the others and is raised."""
+    iterator = iter(items)
+
+    async def work() -> None:
+        for item in iterator:
+            await action(item)
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            for _ in range(_CONCURRENCY):
+                group.create_task(work())
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 SESSION_SETTINGS = {
-    "client_encoding": "UTF8",
+    "quote_all_identifiers": "off",
+    "standard_conforming_strings": "on",
     "DateStyle": "ISO",
     "IntervalStyle": "iso_8601",
     "TimeZone": "UTC",

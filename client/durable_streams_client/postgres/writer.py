@@ -1,151 +1,314 @@
-"""The connector's side of the stream: fencing, pipelined appends and the acknowledged position."""
+"""The connector's side of the data streams: one queue per stream, and conditional appends that carry the position."""
 
 import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from itertools import count, islice
 
-import msgspec
-
-from durable_streams_client.errors import MetadataVersionMismatchError, PostgresSyncError, StreamNotFoundError
-from durable_streams_client.postgres.batching import Batch
-from durable_streams_client.postgres.position import IdleMark, Position, encode_bookkeeping, read_position
+from durable_streams_client.client import Client
+from durable_streams_client.errors import (
+    AuthenticationError,
+    ContentTypeMismatchError,
+    DurableStreamError,
+    MetadataVersionMismatchError,
+    OffsetMismatchError,
+    OverloadedError,
+    RetentionGoneError,
+    StreamClosedError,
+    StreamDeletedError,
+    StreamExistsError,
+    StreamNotFoundError,
+    TooLargeError,
+)
+from durable_streams_client.postgres.batching import CHANGE_OVERHEAD_BYTES, RowChange, count_batch
+from durable_streams_client.postgres.config import SyncConfig
+from durable_streams_client.postgres.control import COMPACTION_KEY, ControlStream
+from durable_streams_client.postgres.encoding import JSON, decode_events, encode_delete
+from durable_streams_client.postgres.position import (
+    MAX_POSITION_BYTES,
+    Position,
+    encode_bookkeeping,
+    position_key,
+    read_position,
+)
 from durable_streams_client.postgres.status import SyncStatus
-from durable_streams_client.streams.producer import Acknowledgement, ProducerConfig
+from durable_streams_client.postgres.tasks import SessionInterruptedError, for_each, race
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import HeadResult, Offset, is_json
 
-PRODUCER_ID = "postgres-sync"
-_METADATA_KEY = "postgres_sync_idle"
+MAX_BUFFERED_BYTES = 16 * 1024 * 1024
+_MAX_APPENDS_IN_FLIGHT = 512
+_APPEND_TIMEOUT_S = 10.0
+_RETRY_DELAY_S = 0.5
+_PROBE_INTERVAL_S = 10.0
 
 
-class _InFlight(NamedTuple):
-    ack: Acknowledgement
-    position: Position
-    changes: int
-    transactions: int
-    commit_time_s: float | None
+@dataclass(slots=True, eq=False)
+class _Outbox:
+    """The queue of one stream.
+
+    Attributes:
+        removed: The number of changes that have left the queue.
+        offset: The tail of the stream, or empty if the writer must read it before the next append.
+        position: The last position in the stream, if the writer has seen one.
+        written: The LSN and the number of the last replicated change in the stream.
+        in_doubt: The position and the number of changes of an append whose outcome is not known yet.
+    """
+
+    stream: Stream
+    queue: deque[RowChange] = field(default_factory=deque)
+    removed: int = 0
+    offset: Offset = ""
+    position: Position | None = None
+    written: tuple[int, int] = (0, 0)
+    in_doubt: tuple[Position, int] | None = None
 
 
 class StreamWriter:
-    """The writer of one producer epoch.
+    """The writer of one session. It appends each change once and in order, with one append in flight per stream.
 
-    Attributes:
-        position: The last acknowledged position, or None if the stream has none.
-        idle_mark: The last idle mark that is known to be stored.
-        offset: The offset after the last acknowledged append.
-        on_idle: A function that is called when the last append in flight is acknowledged.
+    If a stream rejects appends permanently, the writer discards its changes, so that the other streams continue. It
+    reports the stream to ``on_gap`` as soon as it accepts appends again.
+
+    Args:
+        client: The client of the cluster.
+        config: The connector's settings.
+        control: The control stream, which this session has claimed.
+        status: The destination of statistics and problems.
+        wal_lsn: The end of the WAL at the start of the session. Positions after it refer to a WAL that was lost.
+        on_gap: A function that is called with the path of a stream that lacks changes.
     """
 
-    def __init__(self, stream: Stream, min_epoch: int, status: SyncStatus) -> None:
-        self.stream = stream
-        self._status = status
-        config = ProducerConfig(buffered_bytes=16 * 1024 * 1024)
-        self._producer = stream.producer(PRODUCER_ID, epoch=min_epoch, auto_claim=True, config=config)
-        self._in_flight: deque[_InFlight] = deque()
-        self._order = asyncio.Lock()
-        self.position: Position | None = None
-        self.idle_mark: IdleMark | None = None
-        self.offset: Offset = ""
-        self.on_idle: Callable[[], None] = lambda: None
+    def __init__(
+        self,
+        client: Client,
+        config: SyncConfig,
+        control: ControlStream,
+        status: SyncStatus,
+        wal_lsn: int,
+        on_gap: Callable[[str], None],
+    ) -> None:
+        self._client, self._config, self._control, self._status = client, config, control, status
+        self._wal_lsn, self._on_gap = wal_lsn, on_gap
+        self._key = position_key(config.path)
+        self._max_bytes = config.max_append_bytes - MAX_POSITION_BYTES
+        self._batch_numbers = count()
+        self._outboxes: dict[str, _Outbox] = {}
+        self._active: set[_Outbox] = set()
+        """The outboxes that have changes. Each is either in ``_ready`` or owned by one worker."""
+        self._ready: asyncio.Queue[_Outbox] = asyncio.Queue()
+        self._buffered_bytes = 0
+        self._has_progress = asyncio.Event()
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether every batch is acknowledged."""
-        return not self._in_flight and not self._order.locked()
+    async def run(self) -> None:
+        """Send the queued changes until the session ends."""
+        await race(self._probe(), *(self._work() for _ in range(_MAX_APPENDS_IN_FLIGHT)))
 
-    @property
-    def oldest_commit_time_s(self) -> float | None:
-        """The commit time of the oldest transaction in flight, if there is one."""
-        return self._in_flight[0].commit_time_s if self._in_flight else None
+    def write(self, path: str, change: RowChange) -> None:
+        """Queue a change. Changes of one transaction share an append if the caller does not yield between them."""
+        if change.data and self._control.streams.get(path):
+            return
+        outbox = self._outboxes.get(path)
+        if outbox is None:
+            outbox = self._outboxes[path] = _Outbox(self._client.stream(path, content_type=JSON))
+        outbox.queue.append(change)
+        self._buffered_bytes += len(change.data) + CHANGE_OVERHEAD_BYTES
+        if outbox not in self._active:
+            self._active.add(outbox)
+            self._ready.put_nowait(outbox)
 
-    @property
-    def covered_lsn(self) -> int:
-        """The position up to which the slot may be advanced."""
-        assert self.position is not None
-        mark = self.idle_mark
-        return mark.lsn if mark is not None and mark.position == self.position else self.position.lsn
-
-    async def claim(self) -> None:
-        """Create the stream if necessary, fence all earlier writers, and read the position.
-
-        The order matters: until the fence is committed, an append of an earlier writer can still move the position.
-        """
-        try:
-            existing = await self.stream.head()
-        except StreamNotFoundError:
-            await self.stream.create(content_type="application/json")
-        else:
-            if not is_json(existing.content_type):
-                raise PostgresSyncError(
-                    f"stream {self.stream.path!r} has the content type {existing.content_type}, but Postgres Sync "
-                    "needs application/json; choose a new stream path, and the connector creates the stream"
-                )
-        claim = encode_bookkeeping("claim", {"min_epoch": self._producer.epoch})
-        result = await (await self._producer.append_batch(b"[%b]" % claim))
-        head = await self.stream.head()
-        self.offset = result.next_offset or head.offset
-        self.position = await read_position(self.stream, self.offset)
-        self.idle_mark = _get_idle_mark(head)
-
-    async def write(self, batch: Batch) -> None:
-        """Append a batch atomically with its position. Waits for buffer space, but not for the acknowledgement."""
-        body = b"[%b]" % b",".join([*batch.events, batch.position.encode()])
-        changes = 0 if batch.commit_time_s is None else len(batch.events)
-        async with self._order:
-            ack = await self._producer.append_batch(body)
-            self._in_flight.append(_InFlight(ack, batch.position, changes, batch.transactions, batch.commit_time_s))
-            ack.add_done_callback(lambda _: self._collect_acks())
-        await asyncio.sleep(0)  # A caller that produces batches without I/O must not starve the heartbeats.
+    async def wait_for_space(self, max_bytes: int = MAX_BUFFERED_BYTES) -> None:
+        """Wait until at most ``max_bytes`` are queued."""
+        while self._buffered_bytes > max_bytes:
+            await self._wait_for_progress()
 
     async def drain(self) -> None:
-        """Wait until every batch is acknowledged."""
-        async with self._order:
-            await self._producer.flush()
-        self._collect_acks()
+        """Wait until the changes that are queued now have been acknowledged or discarded."""
+        for outbox, target in [(outbox, outbox.removed + len(outbox.queue)) for outbox in self._active]:
+            while outbox.removed < target:
+                await self._wait_for_progress()
 
-    async def check_stream(self) -> HeadResult:
-        """Return the stream's metadata. Raises StreamNotFoundError if it has lost acknowledged appends."""
-        offset = self.offset
-        head = await self.stream.head()
-        if head.offset < offset:
-            raise StreamNotFoundError(f"stream {self.stream.path!r} was recreated or restored from a backup")
-        return head
+    async def check_stream(self, path: str) -> None:
+        """Raise SessionInterruptedError if a stream has lost appends that this session has written."""
+        outbox = self._outboxes.get(path)
+        if outbox is not None and (offset := outbox.offset):
+            with contextlib.suppress(StreamNotFoundError):
+                if (await outbox.stream.head()).offset >= offset:
+                    return
+            raise SessionInterruptedError(f"stream {path!r} was deleted, or restored from a backup")
 
-    async def mark_idle(self, mark: IdleMark, head: HeadResult) -> None:
-        """Store an idle mark in the metadata, unless that has changed since ``head``."""
-        if not head.metadata_version:  # Other servers have no user metadata.
-            if self.is_idle and self.position == mark.position:
-                await self.write(Batch([], msgspec.structs.replace(mark.position, lsn=mark.lsn, changes=0)))
+    async def discover(self, prefix: str, matches: Callable[[str], bool]) -> None:
+        """Register the streams that have a position, in case the control stream has lost its record of them."""
+
+        async def register(path: str) -> None:
+            stream = self._client.stream(path)
+            with contextlib.suppress(StreamNotFoundError):
+                head = await stream.head()
+                if is_json(head.content_type) and await read_position(stream, self._key, head.offset):
+                    self._control.set_stream(path, has_gap=False)
+
+        paths = [listed.path async for listed in self._client.list(prefix) if matches(listed.path)]
+        await for_each((path for path in paths if path not in self._control.streams), register)
+
+    async def request_compaction(self, path: str) -> None:
+        """Ask the cluster to remove the superseded events that a stream contains now."""
+        stream = self._client.stream(path)
+        with contextlib.suppress(StreamNotFoundError):
+            head = await stream.head()
+            while not await _set_compaction(stream, head, head.offset):
+                head = await stream.head()
+
+    async def _wait_for_progress(self) -> None:
+        self._has_progress.clear()
+        await self._has_progress.wait()
+
+    async def _probe(self) -> None:
+        """Periodically append a position to each stream that has rejected appends."""
+        while True:
+            for path, has_gap in self._control.streams.items():
+                if has_gap and self._outboxes.get(path) not in self._active:
+                    self.write(path, RowChange(b""))
+            await asyncio.sleep(_PROBE_INTERVAL_S)
+
+    async def _work(self) -> None:
+        while True:
+            outbox = await self._ready.get()
+            try:
+                await (self._append(outbox) if outbox.offset else self._open(outbox))
+            except DurableStreamError as error:
+                await self._handle_error(outbox, error)
+            if outbox.queue:
+                self._ready.put_nowait(outbox)
+            else:
+                self._active.remove(outbox)
+
+    async def _handle_error(self, outbox: _Outbox, error: DurableStreamError) -> None:
+        path = outbox.stream.path
+        has_changed = isinstance(error, OffsetMismatchError | RetentionGoneError | StreamExistsError)
+        is_missing = isinstance(error, StreamNotFoundError) and not isinstance(error, StreamDeletedError)
+        is_over_quota = isinstance(error, OverloadedError) and error.is_over_quota
+        if has_changed or is_missing:
+            outbox.offset = ""
+        elif (error.retryable or error.maybe_applied) and not is_over_quota:
+            self._status.last_error = f"cannot append to {path!r}: {error}"
+            await asyncio.sleep(_RETRY_DELAY_S)
+        elif isinstance(error, AuthenticationError) or path == self._config.path:
+            raise error
+        else:
+            self._status.report(f"stream {path}", f"the stream does not accept changes: {error}")
+            self._control.set_stream(path, has_gap=True)
+            outbox.offset, outbox.in_doubt = "", None
+            self._remove(outbox, len(outbox.queue))
+
+    async def _open(self, outbox: _Outbox) -> None:
+        """Create the stream if necessary, and read its tail offset and its position."""
+        stream, control = outbox.stream, self._control
+        offset, position = await self._read_tail(stream)
+        if position is not None and position.epoch > control.epoch:
+            await control.check()  # Either another connector has taken over, or the position is not genuine.
+        in_doubt, outbox.in_doubt = outbox.in_doubt, None
+        if in_doubt is not None and position == in_doubt[0]:
+            self._complete(outbox, *in_doubt)
+        elif outbox.position is None or position != outbox.position:
+            is_expected = outbox.position is None and (position is not None) == (stream.path in control.streams)
+            has_gap = control.streams.get(stream.path, False)
+            if not is_expected and not has_gap:
+                self._on_gap(stream.path)
+            outbox.position, outbox.written = position, self._get_written(position)
+            control.set_stream(stream.path, has_gap=has_gap)
+            await control.save()  # After a restart, the connector must know every stream that may have rows.
+        outbox.offset = offset
+
+    async def _read_tail(self, stream: Stream) -> tuple[Offset, Position | None]:
+        try:
+            head = await self._client.stream(stream.path).head()
+        except StreamNotFoundError:
+            created = await stream.create(metadata={COMPACTION_KEY: True} if self._config.compact else None)
+            if not created.existed:
+                return created.next_offset, None
+            head = await stream.head()
+        if not is_json(head.content_type):
+            raise ContentTypeMismatchError(
+                f"it has the content type {head.content_type}, but Postgres Sync needs {JSON}", head.content_type
+            )
+        if head.closed:
+            raise StreamClosedError("it is closed", head.offset)
+        if self._config.compact and COMPACTION_KEY not in head.metadata:
+            await _set_compaction(stream, head, value=True)
+        return head.offset, await read_position(stream, self._key, head.offset)
+
+    def _get_written(self, position: Position | None) -> tuple[int, int]:
+        """Return the last change that a stream contains, unless its position refers to another WAL."""
+        checkpoint, epoch = self._control.checkpoint, self._control.epoch
+        assert checkpoint is not None
+        if position is None or not checkpoint.min_epoch <= position.epoch <= epoch:
+            return 0, 0
+        return (position.lsn, position.change) if position.epoch == epoch or position.lsn < self._wal_lsn else (0, 0)
+
+    async def _append(self, outbox: _Outbox) -> None:
+        """Send the next batch. After an unknown outcome, this repeats the same request, which can succeed only once."""
+        size = outbox.in_doubt[1] if outbox.in_doubt else count_batch(outbox.queue, self._max_bytes)
+        batch = [
+            each for each in islice(outbox.queue, size) if not each.lsn or (each.lsn, each.number) > outbox.written
+        ]
+        if not batch:
+            self._remove(outbox, size)
             return
-        with contextlib.suppress(MetadataVersionMismatchError):
-            metadata = head.metadata | {_METADATA_KEY: msgspec.to_builtins(mark)}
-            await self.stream.replace_metadata(metadata, if_match=head.metadata_version)
-            self.idle_mark = mark
+        if outbox.in_doubt is None:
+            last = next((each for each in reversed(batch) if each.lsn), None)
+            written = (last.lsn, last.number - last.is_partial) if last else outbox.written
+            outbox.in_doubt = Position(self._control.epoch, next(self._batch_numbers), *written), size
+        position = outbox.in_doubt[0]
+        body = b"[%b]" % b",".join(
+            [*(each.data for each in batch if each.data), encode_bookkeeping(self._key, position)]
+        )
+        try:
+            result = await outbox.stream.append(body, if_match=outbox.offset, timeout_s=_APPEND_TIMEOUT_S)
+        except TooLargeError:
+            outbox.in_doubt = None
+            self._reduce(batch, len(body))
+            return
+        outbox.offset, outbox.in_doubt = result.next_offset, None
+        self._complete(outbox, position, size)
+        if self._control.streams[path := outbox.stream.path]:
+            self._on_gap(path)
+            self._control.set_stream(path, has_gap=False)
+            self._status.report(f"stream {path}", None)
+            outbox.offset, outbox.position = "", None  # Opening the stream saves these records before the next append.
 
-    async def raise_failure(self) -> None:
-        """Wait until an append fails, and raise the error."""
-        raise await self._producer.wait_stopped()
+    def _reduce(self, batch: list[RowChange], body_bytes: int) -> None:
+        """Handle an append that exceeds the server's limit: use smaller batches, or replace the row by its deletion."""
+        if len(batch) > 1:
+            self._max_bytes = min(self._max_bytes, body_bytes * 7 // 8 - MAX_POSITION_BYTES)
+            return
+        (change,) = batch
+        events = decode_events(change.data)
+        data = b",".join(encode_delete(event.type, event.key, event.headers.txid) for event in events)
+        if len(data) >= len(change.data):
+            raise TooLargeError("the server's max-append-bytes is too small for the key of a row")
+        reason = f"its {len(change.data)} bytes exceed the server's max-append-bytes"
+        self._status.report_skipped_row(events[-1].type, events[-1].key, reason)
+        self._buffered_bytes -= len(change.data) - len(data)
+        change.data = data
 
-    def abort(self) -> None:
-        """Stop sending. Appends in flight may still be committed."""
-        self._producer.abort()
+    def _complete(self, outbox: _Outbox, position: Position, size: int) -> None:
+        self._status.changes += sum((each.lsn, each.number) > outbox.written for each in islice(outbox.queue, size))
+        outbox.position, outbox.written = position, (position.lsn, position.change)
+        self._remove(outbox, size)
 
-    def _collect_acks(self) -> None:
-        while self._in_flight and (ack := self._in_flight[0].ack).done() and ack.exception() is None:
-            _, self.position, changes, transactions, _ = self._in_flight.popleft()
-            self.offset = max(self.offset, ack.result().next_offset)
-            self._status.changes += changes
-            self._status.transactions += transactions
-            if not self.position.is_snapshot:
-                self._status.acknowledged_lsn = self.position.lsn
-        if not self._in_flight:
-            self.on_idle()
+    def _remove(self, outbox: _Outbox, size: int) -> None:
+        for _ in range(size):
+            self._buffered_bytes -= len(outbox.queue.popleft().data) + CHANGE_OVERHEAD_BYTES
+        outbox.removed += size
+        self._has_progress.set()
 
 
-def _get_idle_mark(head: HeadResult) -> IdleMark | None:
+async def _set_compaction(stream: Stream, head: HeadResult, value: bool | Offset) -> bool:
+    """Set the compaction key in the metadata. Return False if the metadata has changed since ``head``."""
     try:
-        return msgspec.convert(head.metadata.get(_METADATA_KEY), IdleMark)
-    except msgspec.ValidationError:
-        return None
+        await stream.replace_metadata(head.metadata | {COMPACTION_KEY: value}, if_match=head.metadata_version)
+    except MetadataVersionMismatchError:
+        return False
+    return True

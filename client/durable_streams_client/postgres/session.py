@@ -1,0 +1,87 @@
+"""One period in which a connector is the active one: the decision where to resume, and the tasks that run meanwhile."""
+
+import asyncio
+import contextlib
+import logging
+
+from msgspec.structs import replace
+
+from durable_streams_client.client import Client
+from durable_streams_client.errors import PermissionDeniedError
+from durable_streams_client.postgres import preflight
+from durable_streams_client.postgres.batching import RowChange
+from durable_streams_client.postgres.config import SyncConfig
+from durable_streams_client.postgres.control import Checkpoint, ControlStream, SourceState, find_gap
+from durable_streams_client.postgres.encoding import JSON
+from durable_streams_client.postgres.position import format_lsn
+from durable_streams_client.postgres.replication import Replicator
+from durable_streams_client.postgres.routing import Route
+from durable_streams_client.postgres.snapshot import Snapshotter
+from durable_streams_client.postgres.source import Source
+from durable_streams_client.postgres.status import SyncStatus
+from durable_streams_client.postgres.tables import TableTracker
+from durable_streams_client.postgres.tasks import race
+from durable_streams_client.postgres.writer import StreamWriter
+
+log = logging.getLogger(__name__)
+
+
+class Session:
+    """The work of a connector that holds the lock. After a failure, a new session resumes from the stored state."""
+
+    def __init__(self, client: Client, config: SyncConfig, source: Source, status: SyncStatus) -> None:
+        self._client, self._config, self._source, self._status = client, config, source, status
+        self._control = ControlStream(client.stream(config.control_path, content_type=JSON))
+        self._tables = TableTracker(source.connection, config, self._control, status)
+
+    async def run(self) -> None:
+        """Sync until something fails."""
+        client, config, source, status = self._client, self._config, self._source, self._status
+        control, tables = self._control, self._tables
+        await control.load()
+        await preflight.check_new_tables(source.connection, config, known_types=control.tables)
+        # Epochs that start at the clock are not reused after the control stream is recreated or restored.
+        await control.claim(await source.read_clock_ms())
+        await source.terminate_stale_sessions()
+        await tables.start()
+        state = await source.read_state(tables.publication_oid)
+        writer = StreamWriter(client, config, control, status, state.wal_lsn, tables.invalidate_stream)
+        await self._find_checkpoint(state, writer)
+        replicator = Replicator(client, config, source, control, tables, writer, status, state.wal_lsn)
+        snapshotter = Snapshotter(client, config, control, tables, replicator, writer, status)
+        writer.write(config.path, RowChange(b""))  # This creates the main stream, or finds that it has lost its rows.
+        await race(
+            writer.run(), replicator.run(), snapshotter.run(), self._poll_database(), self._poll(replicator, writer)
+        )
+
+    async def _find_checkpoint(self, state: SourceState, writer: StreamWriter) -> None:
+        """Store the checkpoint from which this session replicates, and invalidate the tables if it skips changes."""
+        control, checkpoint = self._control, self._control.checkpoint
+        reason = find_gap(checkpoint, state)
+        if checkpoint is None or reason is not None:
+            for route in {table.stream: Route(table.stream) for table in self._config.tables if table.stream}.values():
+                with contextlib.suppress(PermissionDeniedError):
+                    await writer.discover(route.prefix, route.matches)
+            checkpoint = Checkpoint(state.source, state.server_start, await self._source.replace_slot(), control.epoch)
+        elif checkpoint.server_start != state.server_start:
+            # A server that starts from a disk snapshot looks the same as one that was only restarted.
+            reason = "PostgreSQL has restarted, possibly from a copy of its disk"
+        for event_type in [*control.tables] if reason else ():
+            self._tables.invalidate(event_type, reason or "")
+        control.set_checkpoint(replace(checkpoint, server_start=state.server_start))
+        await control.save()
+        log.info("following changes", extra={"fields": {"lsn": format_lsn(checkpoint.lsn)}})
+
+    async def _poll_database(self) -> None:
+        while True:
+            await asyncio.sleep(self._source.poll_interval_s)
+            await preflight.check_synchronous_standbys(self._source.connection, self._config)
+            await self._tables.refresh()
+            self._tables.has_work.set()  # A snapshot that was postponed may now succeed.
+
+    async def _poll(self, replicator: Replicator, writer: StreamWriter) -> None:
+        while True:
+            await asyncio.sleep(self._source.poll_interval_s)
+            await replicator.confirm()
+            await self._control.check()
+            await writer.check_stream(self._config.path)
