@@ -1,23 +1,26 @@
-"""A database, connector processes and a stream, with the checks that compare the stream with the database."""
+"""A database, connector processes and streams, with the checks that compare the streams with the database."""
 
 import json
+import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.errors import RetentionGoneError, StreamNotFoundError
 from durable_streams_client.postgres.config import BOOKKEEPING_TYPE, default_slot_name
+from durable_streams_client.postgres.position import parse_lsn
 from durable_streams_client.state import Collection, StateSchema
 from durable_streams_client.state.sync import StreamDB
 from durable_streams_client.sync import Client
+from durable_streams_client.types import START, Offset
 from tests.support.postgres import Database
-from tests.support.server_process import Process, clean_environment, wait_until
+from tests.support.server_process import READY_TIMEOUT_S, Process, clean_environment, wait_until
 
 BARRIER = "barrier"
-"""A table that every connector syncs. Once one of its rows is in the stream, so is every earlier transaction."""
+"""A table that every connector syncs. Writing to it advances the WAL, and makes the connector use the main stream."""
 KEY_FIELD = "_key"
 """The field to which ``StreamDB`` copies an event's key. It is not a column, so that no value is overwritten."""
 
@@ -26,35 +29,51 @@ Event = dict[str, Any]
 
 
 class Pipeline:
-    """The connectors that sync one database to one stream."""
+    """The connectors that sync one database to a main stream, and to tenant streams.
+
+    A ``stream`` argument is the path of a tenant's stream. It defaults to the main stream.
+    """
 
     def __init__(self, database: Database, client: Client, target: str, folder: Path, *arguments: str) -> None:
         """Prepare the database. Tests read with ``client``; the connectors get ``target`` and ``arguments``."""
         self.database = database
         self.stream = client.stream(f"postgres/{database.name}", content_type="application/json")
+        self.client = client
         self.slot = default_slot_name(self.stream.path)
         self._target, self._arguments = target, arguments
         self._folder = folder
         self._config_file = folder / "connector.toml"
         self._connectors: list[Process] = []
-        self._appends: list[list[Event]] = []
-        self._offset = self._last_barrier = None
+        self._histories: dict[str, tuple[Offset, list[list[Event]]]] = {}
         database.execute(f"CREATE TABLE {BARRIER} (id serial PRIMARY KEY)")
 
     def configure(self, *tables: str | Mapping[str, Any], **settings: Any) -> None:
-        """Write the config file. A table is a name, or the keys of a ``[[tables]]`` section."""
-        lines = _toml_lines({"dsn": self.database.dsn, "stream": self.stream.path, **settings})
+        """Write the config file. A table is a name, or the keys of a ``[[tables]]`` section.
+
+        Compaction is off by default, so that tests can inspect the whole history.
+        """
+        lines = _toml_lines({"dsn": self.database.dsn, "stream": self.stream.path, "compact": False, **settings})
         for table in (*tables, BARRIER):
             lines += ["[[tables]]", *_toml_lines({"name": table} if isinstance(table, str) else table)]
         self._config_file.write_text("\n".join(lines))
 
-    def launch(self, target: str | None = None) -> Process:
+    def launch(self, target: str | None = None, environment: Mapping[str, str] | None = None) -> Process:
         """Start a connector process without waiting for it. ``target`` overrides the pipeline's."""
-        command = [sys.executable, "-m", "durable_streams_client.cli", "postgres", "sync"]
-        command += ["--config", str(self._config_file), "--target", target or self._target, *self._arguments]
         log = self._folder / f"connector-{len(self._connectors)}.log"
-        self._connectors.append(Process(command, clean_environment(), self._folder, log))
+        variables = {**clean_environment(), **(environment or {})}
+        self._connectors.append(Process(self._build_command("sync", target), variables, self._folder, log))
         return self._connectors[-1]
+
+    def verify(self, *options: str) -> subprocess.CompletedProcess[str]:
+        """Run ``postgres verify`` to completion."""
+        command = [*self._build_command("verify", None), *options]
+        return subprocess.run(
+            command, env=clean_environment(), capture_output=True, text=True, timeout=READY_TIMEOUT_S, check=False
+        )
+
+    def _build_command(self, name: str, target: str | None) -> list[str]:
+        command = [sys.executable, "-m", "durable_streams_client.cli", "postgres", name]
+        return [*command, "--config", str(self._config_file), "--target", target or self._target, *self._arguments]
 
     def start(self, *tables: str | Mapping[str, Any], **settings: Any) -> Process:
         """Configure and launch a connector, and wait until it has completed its snapshot."""
@@ -79,11 +98,38 @@ class Pipeline:
 
         wait_until(check, report)
 
-    def catch_up(self) -> None:
-        """Wait until the stream has everything that was committed before this call."""
-        for _ in range(2):  # The first barrier may arrive as part of a snapshot, which is not in commit order.
-            key = str(self.database.value(f"INSERT INTO {BARRIER} DEFAULT VALUES RETURNING id"))
-            self.wait_until(lambda key=key: self.appends() and self._last_barrier == key, "the stream did not catch up")
+    def catch_up(self, suspended: Container[str] = ()) -> None:
+        """Wait until the streams have everything that was committed before this call, and no snapshot is due.
+
+        The connector finds DDL by polling, so it may not know of DDL that no write to the table has followed.
+
+        Args:
+            suspended: The event types whose snapshots cannot complete.
+        """
+        [(lsn, server_start)] = self.database.execute(f"""
+            SET TimeZone = 'UTC'; SET DateStyle = 'ISO'; INSERT INTO {BARRIER} DEFAULT VALUES
+            RETURNING pg_current_wal_insert_lsn()::text, pg_postmaster_start_time()::text
+        """)
+
+        def has_caught_up() -> bool:
+            records = self.read_control()
+            tables = {key.removeprefix("table/"): each for key, each in records.items() if key.startswith("table/")}
+            if any(state["needs_snapshot"] for name, state in tables.items() if name not in suspended):
+                return False
+            # A checkpoint from before a restart may refer to a WAL that was lost.
+            checkpoint = records.get("checkpoint", {})
+            return checkpoint.get("server_start") == server_start and checkpoint["lsn"] > parse_lsn(lsn)
+
+        self.wait_until(has_caught_up, "the streams did not catch up")
+
+    def read_control(self) -> dict[str, Row]:
+        """Return the current records of the control stream by key."""
+        try:
+            events = self.client.stream(f"{self.stream.path}/-/sync").read_all().json()
+        except (StreamNotFoundError, RetentionGoneError):
+            return {}
+        records = {event["key"]: event.get("value") for event in events if "key" in event}
+        return {key: value for key, value in records.items() if value is not None}
 
     def slot_value(self, expression: str) -> Any:
         """Evaluate an SQL expression on the slot's row in ``pg_replication_slots``. Return None if there is none."""
@@ -91,54 +137,68 @@ class Pipeline:
             f"SELECT (SELECT {expression} FROM pg_replication_slots WHERE slot_name = '{self.slot}')"
         )
 
-    def appends(self) -> list[list[Event]]:
+    def appends(self, stream: str | None = None) -> list[list[Event]]:
         """Return the events of each append so far. Only a gRPC client sees where appends end."""
+        path = stream or self.stream.path
+        offset, appends = self._histories.get(path, (START, []))
         while True:
             try:
-                page = self.stream.read() if self._offset is None else self.stream.read(self._offset)
+                page = self.client.stream(path).read(offset)
             except StreamNotFoundError:
                 return []
-            self._offset = page.next_offset
-            for body in page.bodies:
-                self._appends.append(events := json.loads(b"[%s]" % body))
-                barriers = [event["key"] for event in events if event.get("type") == BARRIER]
-                self._last_barrier = barriers[-1] if barriers else self._last_barrier
+            offset = page.next_offset
+            appends += [json.loads(b"[%s]" % body) for body in page.bodies]
+            self._histories[path] = offset, appends
             if page.up_to_date:
-                return self._appends
+                return appends
 
-    def events(self, table: str | None = None) -> list[Event]:
+    def events(self, table: str | None = None, stream: str | None = None) -> list[Event]:
         """Return the change events of one table, or of all tables that the test created."""
-        events = [event for append in self.appends() for event in append]
+        events = [event for append in self.appends(stream) for event in append]
         if table is not None:
             return [event for event in events if event.get("type") == table]
         return [event for event in events if event.get("type") not in (None, BARRIER, BOOKKEEPING_TYPE)]
 
-    def changes(self, table: str) -> list[tuple[str, str]]:
+    def changes(self, table: str, stream: str | None = None) -> list[tuple[str, str]]:
         """Return the operation and the key of each event of a table."""
-        return [(event["headers"]["operation"], event["key"]) for event in self.events(table)]
+        return [(event["headers"]["operation"], event["key"]) for event in self.events(table, stream)]
 
-    def rows(self, table: str) -> dict[str, Row]:
+    def rows(self, table: str, stream: str | None = None) -> dict[str, Row]:
         """Return a table's rows by key, as a new ``StreamDB`` materializes them."""
 
         class Schema(StateSchema):
             rows = Collection(table, key=KEY_FIELD)
 
         malformed: list[object] = []
-        with StreamDB(self.stream, Schema, on_malformed=malformed.append) as db:
+        source = self.client.stream(stream or self.stream.path, content_type="application/json")
+        with StreamDB(source, Schema, on_malformed=malformed.append) as db:
             items = db[Schema.rows].items()
         assert not malformed
         return {key: {name: value for name, value in row.items() if name != KEY_FIELD} for key, row in items}
 
-    def assert_synced(self, table: str, query: str | None = None) -> None:
+    def assert_synced(self, table: str, query: str | None = None, stream: str | None = None) -> None:
         """Catch up, and check that the materialized rows equal the result of ``query``, by default ``SELECT *``."""
         self.catch_up()
+        difference = self.find_difference(table, query, stream)
+        assert not difference, difference
+
+    def wait_until_synced(self, table: str, query: str | None = None, stream: str | None = None) -> None:
+        """Wait for the connector to find a change that replication does not report, and then check the rows."""
+        self.wait_until(lambda: not self.find_difference(table, query, stream), f"{table} still differs")
+        self.assert_synced(table, query, stream)
+
+    def find_difference(self, table: str, query: str | None = None, stream: str | None = None) -> str:
+        """Describe how the materialized rows differ from the result of ``query`` now. Return "" if they are equal."""
         with self.database.connect() as connection:
             cursor = connection.execute(query or f"SELECT * FROM {table}")
             names = [column.name for column in cursor.description or ()]
             expected = _count_rows([dict(zip(names, row, strict=True)) for row in cursor])
-        actual = _count_rows(list(self.rows(table).values()))
+        actual = _count_rows(list(self.rows(table, stream).values()))
         missing, extra = ([row[:300] for row in rows][:5] for rows in (expected - actual, actual - expected))
-        assert not missing + extra, f"{table} differs\nonly in PostgreSQL: {missing}\nonly in the stream: {extra}"
+        if not missing + extra:
+            return ""
+        path = stream or self.stream.path
+        return f"{table} differs in {path}\nonly in PostgreSQL: {missing}\nonly in the stream: {extra}"
 
 
 def _toml_lines(settings: Mapping[str, Any]) -> list[str]:
