@@ -1,72 +1,65 @@
+from collections import deque
+from itertools import groupby
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from durable_streams_client.postgres.batching import Batch, TransactionBatcher
-from durable_streams_client.postgres.position import MAX_POSITION_BYTES, Position
+from durable_streams_client.postgres import batching
+from durable_streams_client.postgres.batching import TARGET_BATCH_BYTES, RowChange, TransactionBuffer, count_batch
 
-START = Position("system", "fingerprint", 0)
-EVENT_BYTES, EVENTS_PER_APPEND = 100, 4
-MAX_BYTES = MAX_POSITION_BYTES + EVENTS_PER_APPEND * (EVENT_BYTES + 1)
-
-# A transaction is a list with the number of events of each change.
-TRANSACTIONS = st.lists(st.lists(st.integers(0, 2), max_size=10), max_size=6)
+CHANGE_BYTES, CHANGES_PER_APPEND = 100, 4
+MAX_BYTES = CHANGES_PER_APPEND * (CHANGE_BYTES + 1)
 
 
-def replicate(transactions: list[list[int]], start: Position = START) -> list[Batch]:
-    """Feed the batcher the transactions that PostgreSQL sends from ``start``."""
-    batcher = TransactionBatcher(start, MAX_BYTES)
-    for number, changes in enumerate(transactions):
-        if (lsn := 10 * (number + 1)) < start.lsn:
-            continue
-        batcher.begin(lsn, 1.0)
-        for change, count in enumerate(changes):
-            if not batcher.skip_written_change():
-                batcher.add([f"{number} {change} {event}".encode().ljust(EVENT_BYTES) for event in range(count)])
-        batcher.commit(lsn + 10)  # The next commit record follows immediately.
-    batcher.seal()
-    return list(batcher.ready)
+def build_queue(transaction_sizes: list[int], change_bytes: int = CHANGE_BYTES) -> deque[RowChange]:
+    return deque(
+        RowChange(b"x" * change_bytes, lsn, number + 1)
+        for lsn, size in enumerate(transaction_sizes, 1)
+        for number in range(size)
+    )
 
 
-def flatten(batches: list[Batch]) -> list[bytes]:
-    return [event for batch in batches for event in batch.events]
-
-
-@given(TRANSACTIONS)
-def test_resuming_after_any_append_writes_each_event_once(transactions: list[list[int]]) -> None:
-    batches = replicate(transactions)
-    assert flatten(batches) == sorted(set(flatten(batches)))
-    assert len(flatten(batches)) == sum(map(sum, transactions))
-    for index, batch in enumerate(batches):
-        assert flatten(replicate(transactions, batch.position)) == flatten(batches[index + 1 :])
-
-
-@given(TRANSACTIONS)
-def test_splits_only_transactions_that_exceed_one_append(transactions: list[list[int]]) -> None:
-    batches = replicate(transactions)
-    assert all(len(batch.events) <= EVENTS_PER_APPEND for batch in batches)
-    for number, changes in enumerate(transactions):
-        parts = sum(any(event.startswith(b"%d " % number) for event in batch.events) for batch in batches)
-        assert (parts > 1) == (sum(changes) > EVENTS_PER_APPEND)
+@given(st.lists(st.integers(1, 10), max_size=6))
+def test_splits_only_transactions_that_exceed_one_append(sizes: list[int]) -> None:
+    queue, batches = build_queue(sizes), []
+    while queue:
+        count = count_batch(queue, MAX_BYTES)
+        assert 1 <= count <= CHANGES_PER_APPEND
+        batches.append({queue.popleft().lsn for _ in range(count)})
+    for lsn, size in enumerate(sizes, 1):
+        assert (sum(lsn in batch for batch in batches) > 1) == (size > CHANGES_PER_APPEND)
 
 
 def test_joins_small_transactions() -> None:
-    (batch,) = replicate([[1], [0], [1, 1]])
-    assert (batch.transactions, batch.position.lsn, batch.position.changes) == (2, 40, 0)
+    assert count_batch(build_queue([1, 2, 1, 1]), MAX_BYTES) == 4
 
 
-def test_seal_keeps_open_transaction() -> None:
-    batcher = TransactionBatcher(START, MAX_BYTES)
-    batcher.begin(10, 1.0)
-    batcher.add([b"1"])
-    batcher.seal()
-    assert not batcher.ready
-    assert batcher.oldest_commit_time_s == 1.0
+def test_takes_no_further_transaction_above_target_size() -> None:
+    assert count_batch(build_queue([3, 1], TARGET_BATCH_BYTES), 10 * TARGET_BATCH_BYTES) == 3
 
 
-def test_position_excludes_unfinished_change() -> None:
-    batcher = TransactionBatcher(START, MAX_BYTES)
-    batcher.begin(10, 1.0)
-    batcher.add([b"1"])
-    for _ in range(2 * EVENTS_PER_APPEND):
-        batcher.add([b"x" * EVENT_BYTES], ends_change=False)
-    assert [batch.position.changes for batch in batcher.ready] == [1, 1]
+def test_snapshot_rows_do_not_form_a_transaction() -> None:
+    assert count_batch([RowChange(b"x" * (TARGET_BATCH_BYTES // 2))] * 5, 10 * TARGET_BATCH_BYTES) == 2
+
+
+def test_oversized_change_is_alone_in_its_append() -> None:
+    small, large = RowChange(b"x", 1, 1), RowChange(b"x" * 2 * MAX_BYTES, 1, 2)
+    assert (count_batch([small, large], MAX_BYTES), count_batch([large, small], MAX_BYTES)) == (1, 1)
+
+
+@pytest.mark.parametrize("max_memory_bytes", [0, 1_000, 1_000_000], ids=["on disk", "partly on disk", "in memory"])
+def test_buffer_groups_changes_by_stream_in_order(monkeypatch: pytest.MonkeyPatch, max_memory_bytes: int) -> None:
+    monkeypatch.setattr(batching, "MAX_MEMORY_BYTES", max_memory_bytes)
+    added = [(f"org/{n % 3}", RowChange(b"\xff%d" % n, 2**40, n, is_partial=n % 2 == 0)) for n in range(1, 41)]
+    buffer = TransactionBuffer()
+    for count, (path, change) in enumerate(added, 1):
+        buffer.add(path, change)
+        if count in (20, 40):  # A TRUNCATE reads the buffer in the middle of a transaction.
+            found = [(path, change) for path, changes in buffer for change in changes]
+            assert sorted(found, key=lambda each: each[0]) == sorted(added[:count], key=lambda each: each[0])
+            assert len(list(groupby(path for path, _ in found))) == 3
+    buffer.clear()
+    buffer.add("next", RowChange(b"1"))
+    assert [(path, list(changes)) for path, changes in buffer] == [("next", [RowChange(b"1")])]
+    buffer.clear()

@@ -13,6 +13,7 @@ stream = "app/db"
 slot = "app"
 max-append-bytes = "1MiB"
 takeover-timeout = "1m"
+compact = false
 
 [[tables]]
 name = "public.todos"
@@ -20,13 +21,22 @@ columns = ["id", "title"]
 where = "NOT done"
 type = "todo"
 json-as-text = true
+stream = "org/{org_id}/db"
 """
 
 
 def test_parses_every_setting() -> None:
-    tables = [TableConfig("public.todos", ["id", "title"], "NOT done", "todo", json_as_text=True)]
+    tables = [
+        TableConfig("public.todos", ["id", "title"], "NOT done", "todo", json_as_text=True, stream="org/{org_id}/db")
+    ]
     assert SyncConfig(**parse_config(COMPLETE)) == SyncConfig(
-        dsn="dbname=app", stream="app/db", slot="app", max_append_bytes=2**20, takeover_timeout_s=60, tables=tables
+        dsn="dbname=app",
+        stream="app/db",
+        slot="app",
+        max_append_bytes=2**20,
+        takeover_timeout_s=60,
+        compact=False,
+        tables=tables,
     )
 
 
@@ -37,6 +47,8 @@ def test_parses_every_setting() -> None:
         ('dsn = ["password=hunter2"]', "dsn must be a string"),
         ('\ndsn = "password=hunter2\n', "line 2"),
         ('takeover-timeout = "soon"', "takeover-timeout: "),
+        ('compact = "no"', "compact must be true or false"),
+        ('[[tables]]\nname = "a"\nstream = "org-{id}"', "entry 1: stream 'org-{id}' has the invalid segment"),
         ('tables = ["todos"]', "entry 1 must be a [[tables]] section"),
         ('[[tables]]\nname = "a"\n[[tables]]\nname = "b"\ncolumns = "id"', "entry 2: columns must be an array"),
         ('[[tables]]\nname = "a"\ncolumns = [1]', "each column name must be a string"),

@@ -37,8 +37,9 @@ MESSAGES = {
     "commit": (b"C\0" + struct.pack("!QQq", 7, 9, 0), Commit(7, 9, 946_684_800)),
     "relation": (
         b"R" + PACKED_OID + b"app\0t\0d\0\2\1id\0" + struct.pack("!Ii", 23, -1) + b"\0b\0" + struct.pack("!Ii", OID, 9),
-        Relation(OID, "app", "t", (Column("id", 23), Column("b", OID))),
+        Relation(OID, "app", "t", (Column("id", 23), Column("b", OID)), has_full_identity=False),
     ),
+    "relation with a full identity": (b"R" + PACKED_OID + b"app\0t\0f\0\0", Relation(OID, "app", "t", (), True)),
     "insert": (b"I" + PACKED_OID + b"N" + tuple_data("", None, "é😀"), Insert(OID, ["", None, "é😀"])),
     "update": (b"U" + PACKED_OID + b"N" + tuple_data("1", UNCHANGED), Update(OID, None, ["1", UNCHANGED])),
     "update takes unchanged values from the old row": (
@@ -60,6 +61,11 @@ def test_parses_message_and_rejects_every_prefix(payload: bytes, expected: Messa
     for length in range(len(payload)):
         with pytest.raises(ValueError, match="cannot parse pgoutput message"):
             parse_message(payload[:length])
+
+
+@pytest.mark.parametrize(("codec", "text"), [("utf-8", "\udce8"), ("latin-1", "è")])
+def test_decodes_values_without_failing_on_invalid_bytes(codec: str, text: str) -> None:
+    assert parse_message(b"I" + PACKED_OID + b"N\0\1t\0\0\0\1\xe8", codec) == Insert(OID, [text])
 
 
 def test_skips_type_and_origin_messages() -> None:

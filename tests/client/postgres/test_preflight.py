@@ -9,6 +9,7 @@ import pytest
 
 from durable_streams_client.errors import PreflightError, PreflightProblem
 from durable_streams_client.postgres import SyncConfig, TableConfig, preflight
+from durable_streams_client.postgres.connection import connect
 from durable_streams_client.testing.postgres import running_postgres
 from tests.support.postgres import Database
 from tests.support.server_process import free_ports
@@ -22,9 +23,16 @@ CREATE TABLE part PARTITION OF t DEFAULT;
 """
 
 
+async def check(config: SyncConfig) -> None:
+    """Run the checks of a connector's first session."""
+    await preflight.check_server(config)
+    async with connect(config, {}) as connection:
+        await preflight.check_new_tables(connection, config, known_types=["known"])
+
+
 def find_problems(dsn: str, *tables: TableConfig) -> Sequence[PreflightProblem]:
     try:
-        asyncio.run(preflight.check(SyncConfig(dsn=dsn, stream="s", slot="s", tables=tables or [TableConfig("t")])))
+        asyncio.run(check(SyncConfig(dsn=dsn, stream="s", slot="s", tables=tables or [TableConfig("t")])))
     except PreflightError as error:
         return error.problems
     return []
@@ -45,7 +53,7 @@ def test_reports_all_problems_at_once_with_sql_that_fixes_them(database: Databas
     dsn = database.server.dsn(database.name, "Sync%20Role")
     tables = TableConfig('"My App"."No Key"'), TableConfig("secret")
     problems = find_problems(dsn, *tables)
-    assert len(problems) == 11
+    assert len(problems) == 8
     apply_fixes(database, problems)
     assert find_problems(dsn, *tables) == []
 
@@ -83,10 +91,10 @@ def test_reports_rejected_login_without_password() -> None:
         ("SELECT", TableConfig("t"), "does not exist"),
         ("CREATE VIEW t AS SELECT 1", TableConfig("t"), "is a view"),
         (PLAIN, TableConfig("t", ["id", "bdy"]), "has no column 'bdy'"),
+        (PLAIN, TableConfig("t", stream="org/{org_id}"), "has no column 'org_id'"),
         (PLAIN, TableConfig("t", ["body"]), "omit a part of its primary key"),
         (PLAIN, TableConfig("t", ["id", "twice"]), "is generated"),
         (PLAIN, TableConfig("t", where="nope"), 'column "nope" does not exist'),
-        (PLAIN, TableConfig("t", where="id > random()"), "mutable functions are not allowed"),
         (
             PLAIN,
             TableConfig("t", where="true); COMMIT; CREATE PUBLICATION p FOR TABLE t WHERE (true"),
@@ -127,6 +135,15 @@ def test_maintenance_lock_does_not_fail_the_filter_check(database: Database) -> 
     with database.connect() as connection:
         connection.execute("BEGIN; LOCK t IN SHARE UPDATE EXCLUSIVE MODE")
         assert find_problems(database.dsn, TableConfig("t", where="id > 0")) == []
+
+
+def test_problem_of_table_that_was_synced_before_is_not_fatal(database: Database) -> None:
+    assert find_problems(database.dsn, TableConfig("known")) == []
+
+
+def test_accepts_role_that_only_reads_and_replicates(database: Database) -> None:
+    database.execute(f"{PLAIN} CREATE ROLE preflight_reader LOGIN REPLICATION; GRANT SELECT ON t TO preflight_reader")
+    assert find_problems(database.server.dsn(database.name, "preflight_reader")) == []
 
 
 def test_rejects_partition_listed_with_its_parent(database: Database) -> None:

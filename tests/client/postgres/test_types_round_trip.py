@@ -1,17 +1,20 @@
 """Every kind of type through a real PostgreSQL: the snapshot and replication must yield the same, expected events."""
 
+import asyncio
 import json
 from collections.abc import Iterator
 from typing import Any
 
 import psycopg
 import pytest
+from psycopg.conninfo import make_conninfo
 
-from durable_streams_client.postgres.copy_text import parse_copy_rows
-from durable_streams_client.postgres.encoding import RowEncoder
+from durable_streams_client.postgres.encoding import RowEncoder, encode_write
 from durable_streams_client.postgres.pgoutput import Begin, Insert, Message, Relation, parse_message
+from durable_streams_client.postgres.routing import Route
 from durable_streams_client.postgres.type_mapping import SESSION_SETTINGS, TYPES_QUERY, TypeMapper
 from durable_streams_cluster.features.state.materialize import validate_events
+from tests.client.postgres.tables import open_scanner
 from tests.client.postgres.type_cases import CASES
 from tests.support.postgres import Database
 
@@ -52,6 +55,7 @@ SERVER_CASES: list[tuple[str, str, object]] = [
     ("mood", "not ok", "not ok"),
     ("mood[]", '{ok,"not ok"}', ["ok", "not ok"]),
     ("pair", '(1,"a b")', '(1,"a b")'),
+    ("pair", "(,)", "(,)"),
     ("pair[]", '{"(1,)"}', ["(1,)"]),
     ("hstore", "a=>1", '"a"=>"1"'),
     ("digit", "7", 7),
@@ -81,18 +85,22 @@ def read_changes(connection: Connection) -> list[Message | None]:
     return [parse_message(data) for (data,) in rows]
 
 
-def read_rows(connection: Connection) -> list[dict[str, Any]]:
+async def scan_values(database: Database) -> list[bytes]:
+    async with open_scanner(make_conninfo(database.dsn, options=UNUSUAL_SETTINGS)) as scanner:
+        return [scanner.encoder.encode_value(row) async for rows in scanner.iter_chunks() for row in rows]
+
+
+def read_rows(database: Database, connection: Connection) -> list[dict[str, Any]]:
     """Return the table's encoded rows, after checking that the snapshot and replication agree byte for byte."""
     messages = read_changes(connection)
     columns = next(message.columns for message in messages if isinstance(message, Relation))
     types = TypeMapper(connection.execute(TYPES_QUERY, {"oids": [column.type_oid for column in columns]}))
-    encoder = RowEncoder("t", columns, ["id"], types)
-    replicated = [encoder.encode("insert", message.new) for message in messages if isinstance(message, Insert)]
-    with connection.cursor().copy("COPY (SELECT * FROM t ORDER BY id) TO STDOUT") as copy:
-        snapshot = [encoder.encode("insert", values) for values in parse_copy_rows(b"".join(copy))]
+    encoder = RowEncoder("t", columns, ["id"], types, Route("s"))
+    replicated = [encoder.encode_value(message.new) for message in messages if isinstance(message, Insert)]
+    snapshot = asyncio.run(scan_values(database))
     assert snapshot == replicated
-    list(validate_events(b",".join(snapshot)))
-    return [json.loads(event)["value"] for event in snapshot]
+    list(validate_events(b",".join(encode_write("insert", "t", "1", value) for value in snapshot)))
+    return [json.loads(value) for value in snapshot]
 
 
 @pytest.fixture
@@ -111,7 +119,7 @@ def test_snapshot_and_replication_encode_every_type_identically(database: Databa
         create_table(connection, ", ".join(f"{name} {type_name}" for name, (type_name, _, _) in cases.items()))
         connection.execute(f"INSERT INTO t VALUES (DEFAULT{', %s' * len(cases)})", [case[1] for case in cases.values()])
         connection.execute("INSERT INTO t DEFAULT VALUES")
-        row, nulls = read_rows(connection)
+        row, nulls = read_rows(database, connection)
     for name, (type_name, text, expected) in cases.items():
         assert (repr(row[name]), nulls[name]) == (repr(expected), None), (type_name, text)
 
@@ -120,7 +128,7 @@ def test_converts_other_database_encodings_to_utf8(latin1_database: Database) ->
     with connect(latin1_database) as connection:
         create_table(connection, "größe text")
         connection.execute("INSERT INTO t VALUES (1, 'très')")
-        assert read_rows(connection) == [{"id": 1, "größe": "très"}]
+        assert read_rows(latin1_database, connection) == [{"id": 1, "größe": "très"}]
 
 
 def test_xid_equals_the_documented_sql_expression_even_in_a_savepoint(database: Database) -> None:
