@@ -7,7 +7,7 @@ import logging
 from msgspec.structs import replace
 
 from durable_streams_client.client import Client
-from durable_streams_client.errors import PermissionDeniedError
+from durable_streams_client.errors import PermissionDeniedError, StreamNotFoundError
 from durable_streams_client.postgres import preflight
 from durable_streams_client.postgres.batching import RowChange
 from durable_streams_client.postgres.config import SyncConfig
@@ -21,7 +21,7 @@ from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus
 from durable_streams_client.postgres.tables import TableTracker
 from durable_streams_client.postgres.tasks import race
-from durable_streams_client.postgres.writer import StreamWriter
+from durable_streams_client.postgres.writer import StreamWriter, check_writable
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +38,8 @@ class Session:
         """Sync until something fails."""
         client, config, source, status = self._client, self._config, self._source, self._status
         control, tables = self._control, self._tables
+        with contextlib.suppress(StreamNotFoundError):  # A later failure would leave a slot that retains WAL.
+            check_writable(config.path, await client.stream(config.path).head())
         await control.load()
         await preflight.check_new_tables(source.connection, config, known_types=control.tables)
         # Epochs that start at the clock are not reused after the control stream is recreated or restored.

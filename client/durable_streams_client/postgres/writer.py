@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from durable_streams_client.errors import (
     MetadataVersionMismatchError,
     OffsetMismatchError,
     OverloadedError,
+    PermissionDeniedError,
     RetentionGoneError,
     StreamClosedError,
     StreamDeletedError,
@@ -43,6 +45,8 @@ _MAX_APPENDS_IN_FLIGHT = 512
 _APPEND_TIMEOUT_S = 10.0
 _RETRY_DELAY_S = 0.5
 _PROBE_INTERVAL_S = 10.0
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, eq=False)
@@ -229,12 +233,7 @@ class StreamWriter:
             if not created.existed:
                 return created.next_offset, None
             head = await stream.head()
-        if not is_json(head.content_type):
-            raise ContentTypeMismatchError(
-                f"it has the content type {head.content_type}, but Postgres Sync needs {JSON}", head.content_type
-            )
-        if head.closed:
-            raise StreamClosedError("it is closed", head.offset)
+        check_writable(stream.path, head)
         if self._config.compact and COMPACTION_KEY not in head.metadata:
             await _set_compaction(stream, head, value=True)
         return head.offset, await read_position(stream, self._key, head.offset)
@@ -305,10 +304,21 @@ class StreamWriter:
         self._has_progress.set()
 
 
+def check_writable(path: str, head: HeadResult) -> None:
+    """Raise ContentTypeMismatchError or StreamClosedError if a stream cannot receive events."""
+    if not is_json(head.content_type):
+        message = f"stream {path!r} has the content type {head.content_type}, but Postgres Sync needs {JSON}"
+        raise ContentTypeMismatchError(message, head.content_type)
+    if head.closed:
+        raise StreamClosedError(f"stream {path!r} is closed", head.offset)
+
+
 async def _set_compaction(stream: Stream, head: HeadResult, value: bool | Offset) -> bool:
     """Set the compaction key in the metadata. Return False if the metadata has changed since ``head``."""
     try:
         await stream.replace_metadata(head.metadata | {COMPACTION_KEY: value}, if_match=head.metadata_version)
     except MetadataVersionMismatchError:
         return False
+    except PermissionDeniedError:
+        log.warning("cannot request compaction without the delete scope", extra={"fields": {"stream": stream.path}})
     return True

@@ -119,6 +119,7 @@ def test_refuses_stream_that_is_not_json(
     assert main(["postgres", "sync", "--table", "todos", "--stream", "text"], environ) == 1
     assert "has the content type text/plain" in capsys.readouterr().err
     assert database.value("SELECT count(*) FROM pg_publication") == 0
+    assert database.value("SELECT count(*) FROM pg_replication_slots WHERE database = current_database()") == 0
 
 
 def test_unknown_stream_lists_existing_slots(
