@@ -16,7 +16,7 @@ import pytest
 from tests.support.event_loops import on_new_loop
 
 ROOT = Path(__file__).parents[1]
-NIGHTLY_TARGET = re.compile(r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t\$\(NIGHTLY\)", re.MULTILINE)
+NIGHTLY_TARGET = re.compile(r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t.*\$\(NIGHTLY\)", re.MULTILINE)
 SERVER_COMMAND = re.compile(r"durable.streams.* (serve|gateway|cluster up)( |$)|tests\.\S+ .*serve( |$)")
 
 hypothesis.settings.register_profile("shared-machine", deadline=None, derandomize=True)
