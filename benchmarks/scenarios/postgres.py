@@ -1,7 +1,10 @@
 """Measure Postgres Sync: snapshot rate, change throughput, commit-to-reader latency and memory.
 
-PostgreSQL, one node and the connector run on this machine with default settings, including fsync. A measurement ends
-when a live gRPC reader has received the last row. The result is a table. The exit code is 1 if a goal is missed.
+PostgreSQL, the cluster and the connector run on this machine with default settings, including fsync. The result is a
+table. The exit code is 1 if a goal is missed.
+
+The single scenario: one table is synced to one stream on one node. A measurement ends when a live gRPC reader has
+received the last row.
 
 - The snapshot is timed from the creation of the replication slot, which excludes the start of the interpreter.
 - For throughput, the connector and pg_recvlogical take turns to drain the same backlog from slots of their own.
@@ -15,19 +18,26 @@ import contextlib
 import statistics
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from typing import NamedTuple
+from pathlib import Path
 
+from benchmarks.scenarios import postgres_tenants
+from benchmarks.scenarios.postgres_harness import SLOT, Connector, Result
 from durable_streams_client.sync import Client, Stream
 from durable_streams_client.testing.postgres import running_postgres
 from tests.support.postgres import Database
-from tests.support.server_process import LOOPBACK, clean_environment, peak_resident_mb, running_server, wait_until
+from tests.support.server_process import LOOPBACK, running_server, wait_until
 
 MIN_SNAPSHOT_ROWS_PER_S, MIN_CHANGES_PER_S, MAX_MEDIAN_MS, MAX_MEMORY_MB = 50_000, 20_000, 20, 300
-SLOT = "benchmark"
-"""The name of the connector's slot and publication."""
+CONFIG = """
+stream = "orders"
+
+[[tables]]
+name = "public.orders"
+"""
 TABLE = """
 CREATE TABLE orders (
     id bigint PRIMARY KEY,
@@ -40,18 +50,11 @@ CREATE TABLE orders (
 """
 
 
-class Result(NamedTuple):
-    name: str
-    value: float
-    goal: str = ""
-    is_met: bool = True
-
-
 class Testbed:
     """A table with consecutive IDs, a connector that is started for each measurement, and a reader of its stream."""
 
-    def __init__(self, database: Database, stream: Stream, target: str) -> None:
-        self._database, self._stream, self._target = database, stream, target
+    def __init__(self, database: Database, stream: Stream, connector: Connector) -> None:
+        self._database, self._stream, self._connector = database, stream, connector
         self._last_id = 0
         database.execute(TABLE)
         stream.create()
@@ -60,11 +63,10 @@ class Testbed:
     def measure_snapshot(self, rows: int) -> Iterator[Result]:
         self._insert(rows, rows)
         with self._running_connector():
-            self._wait_for_slot("true")
+            self._connector.wait_for_slot("true")
             rate = rows / self._time_delivery_s()
-            self._insert(1, 1)  # A snapshot that is interrupted before its end marker would be repeated.
-            self._time_delivery_s()
-        yield Result("Snapshot, rows/s", rate, f">= {MIN_SNAPSHOT_ROWS_PER_S:,}", rate >= MIN_SNAPSHOT_ROWS_PER_S)
+            self._connector.wait_for_metric("snapshots_total", 1)  # An interrupted snapshot would be repeated.
+        yield Result.at_least("Snapshot, rows/s", rate, MIN_SNAPSHOT_ROWS_PER_S)
 
     def measure_throughput(self, changes: int, per_transaction: int) -> Iterator[Result]:
         self._database.execute("SELECT pg_create_logical_replication_slot('baseline', 'pgoutput')")
@@ -77,11 +79,11 @@ class Testbed:
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         baseline = changes / (time.perf_counter() - started)
         with self._running_connector():
-            self._wait_for_slot("active")
+            self._connector.wait_for_slot("active")
             rate = changes / self._time_delivery_s()
         self._database.execute("SELECT pg_drop_replication_slot('baseline')")
         name = f"Changes/s, {per_transaction} per transaction"
-        yield Result(name, rate, f">= {MIN_CHANGES_PER_S:,}", rate >= MIN_CHANGES_PER_S)
+        yield Result.at_least(name, rate, MIN_CHANGES_PER_S)
         yield Result(f"{name}, pg_recvlogical", baseline)
 
     def measure_latency(self, commits: int) -> Iterator[Result]:
@@ -95,19 +97,17 @@ class Testbed:
                 latencies_ms.append((time.perf_counter() - started) * 1000)
                 time.sleep(0.01)
         percentiles = statistics.quantiles(latencies_ms[1:], n=100, method="inclusive")  # The first waits for startup.
-        yield Result(
-            "Commit to reader, p50, ms", percentiles[49], f"< {MAX_MEDIAN_MS}", percentiles[49] < MAX_MEDIAN_MS
-        )
+        yield Result.below("Commit to reader, p50, ms", percentiles[49], MAX_MEDIAN_MS)
         yield Result("Commit to reader, p99, ms", percentiles[98])
 
     def measure_memory(self, rows: int) -> Iterator[Result]:
-        with self._running_connector() as pid:
-            self._wait_for_slot("active")
+        with self._running_connector():
+            self._connector.wait_for_slot("active")
             self._insert(rows, rows)
             rate = rows / self._time_delivery_s()
-            peak_mb = peak_resident_mb(pid) * 2**20 / 1e6
+            peak_mb = self._connector.read_peak_memory_mb()
         name = f"Transaction of {rows:,} rows"
-        yield Result(f"{name}, peak memory, MB", peak_mb, f"< {MAX_MEMORY_MB}", peak_mb < MAX_MEMORY_MB)
+        yield Result.below(f"{name}, peak memory, MB", peak_mb, MAX_MEMORY_MB)
         yield Result(f"{name}, changes/s", rate)
 
     def _insert(self, rows: int, per_transaction: int) -> None:
@@ -130,64 +130,85 @@ class Testbed:
         for page in self._reader:
             if any(key in body for body in page.bodies):
                 return time.perf_counter() - started
-        raise RuntimeError("the connector has failed; see its log above")
-
-    def _wait_for_slot(self, condition: str) -> None:
-        query = f"SELECT FROM pg_replication_slots WHERE slot_name = '{SLOT}' AND {condition}"
-        with self._database.connect() as connection:
-            wait_until(lambda: connection.execute(query).rowcount > 0, f"the slot does not satisfy: {condition}")
+        raise RuntimeError(f"the connector has failed:\n{self._connector.process.stderr}")
 
     @contextlib.contextmanager
-    def _running_connector(self) -> Iterator[int]:
-        """Run a connector and yield its process ID. At the end, wait until it has confirmed everything."""
-        command = [sys.executable, "-m", "durable_streams_client.cli", "postgres", "sync", "--table=public.orders"]
-        command += [
-            f"--dsn={self._database.dsn}",
-            f"--slot={SLOT}",
-            f"--stream={self._stream.path}",
-            f"--target={self._target}",
-        ]
-        with subprocess.Popen(command, env=clean_environment()) as process:
-            # If the connector fails, closing the stream ends the wait for its next row.
-            threading.Thread(target=lambda: process.wait() and self._stream.close(), daemon=True).start()
-            try:
-                yield process.pid
-                # Otherwise, the next measurement would include decoding this one's WAL again.
-                self._database.execute("CHECKPOINT")
-                self._wait_for_slot(f"confirmed_flush_lsn >= '{self._database.value('SELECT pg_current_wal_lsn()')}'")
-            finally:
-                process.terminate()
-        self._wait_for_slot("NOT active")
+    def _running_connector(self) -> Iterator[None]:
+        """Run a connector. At the end, wait until it has confirmed everything."""
+        self._connector.start()
+        process, is_done = self._connector.process, threading.Event()
+
+        def close_stream_on_failure() -> None:
+            """End the wait for the next row if the connector exits."""
+            while not is_done.wait(1):
+                if not process.running and not is_done.is_set():
+                    self._stream.close()
+                    return
+
+        threading.Thread(target=close_stream_on_failure, daemon=True).start()
+        try:
+            yield
+            # Otherwise, the next measurement would include decoding this one's WAL again.
+            self._database.execute("CHECKPOINT")
+            self._connector.wait_for_confirmation()
+        finally:
+            is_done.set()
+            process.terminate()
+        active_slots = "SELECT FROM pg_replication_slots WHERE active"
+        wait_until(lambda: not self._database.execute(active_slots), "the slot is still in use")
+
+
+def run_single(options: argparse.Namespace, folder: Path) -> Iterator[Result]:
+    """Run the scenario with one stream, and yield each result as soon as it is known."""
+    with running_postgres() as postgres, running_server() as node:
+        database, target = Database(postgres), f"{LOOPBACK}:{node.ports['grpc']}"
+        with Client(target) as client:
+            stream = client.stream("orders", content_type="application/json")
+            testbed = Testbed(database, stream, Connector(database, target, folder, CONFIG))
+            yield from testbed.measure_snapshot(options.snapshot_rows)
+            yield from testbed.measure_throughput(options.changes, 1)
+            yield from testbed.measure_throughput(options.changes, 100)
+            yield from testbed.measure_latency(options.commits)
+            yield from testbed.measure_memory(options.transaction_rows)
+
+
+SCENARIOS = {"single": run_single, "tenants": postgres_tenants.run}
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.scenarios.postgres",
+        description=f"{__doc__}\n{postgres_tenants.__doc__}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--scenario", choices=SCENARIOS, default="single", help="(default %(default)s)")
+    parser.add_argument("--changes", type=int, default=200_000, help="size of each backlog (default %(default)s)")
+    single = parser.add_argument_group("single scenario")
+    single.add_argument("--snapshot-rows", type=int, default=500_000, help="size of the table (default %(default)s)")
+    single.add_argument("--commits", type=int, default=500, help="number of latency samples (default %(default)s)")
+    single.add_argument(
+        "--transaction-rows", type=int, default=1_000_000, help="size of the large transaction (default %(default)s)"
+    )
+    tenants = parser.add_argument_group("tenants scenario")
+    tenants.add_argument("--tenants", type=int, default=10_000, help="number of streams (default %(default)s)")
+    tenants.add_argument("--rate", type=int, default=5_000, help="paced changes per second (default %(default)s)")
+    tenants.add_argument("--seconds", type=float, default=30, help="duration of a paced load (default %(default)s)")
+    tenants.add_argument("--nodes", type=int, default=1, help="members of each shard (default %(default)s)")
+    options = parser.parse_args()
+    if options.tenants < postgres_tenants.READERS:
+        parser.error(f"--tenants must be at least {postgres_tenants.READERS}")
+    return options
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.scenarios.postgres",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument("--snapshot-rows", type=int, default=500_000, help="size of the table (default %(default)s)")
-    parser.add_argument("--changes", type=int, default=200_000, help="size of each backlog (default %(default)s)")
-    parser.add_argument("--commits", type=int, default=500, help="number of latency samples (default %(default)s)")
-    parser.add_argument(
-        "--transaction-rows", type=int, default=1_000_000, help="size of the large transaction (default %(default)s)"
-    )
-    options = parser.parse_args()
-    with running_postgres() as postgres, running_server() as node:
-        target = f"{LOOPBACK}:{node.ports['grpc']}"
-        with Client(target) as client:
-            testbed = Testbed(Database(postgres), client.stream("orders", content_type="application/json"), target)
-            results = [
-                *testbed.measure_snapshot(options.snapshot_rows),
-                *testbed.measure_throughput(options.changes, 1),
-                *testbed.measure_throughput(options.changes, 100),
-                *testbed.measure_latency(options.commits),
-                *testbed.measure_memory(options.transaction_rows),
-            ]
+    options, exit_code = parse_options(), 0
     print("| Measurement | Result | Goal |\n|---|---:|---|")
-    for name, value, goal, is_met in results:
-        print(f"| {name} | {value:,.{1 if value < 1000 else 0}f} | {goal}{'' if is_met else ' (missed)'} |")
-    return int(not all(result.is_met for result in results))
+    with tempfile.TemporaryDirectory(prefix="durable-streams-") as folder:
+        for name, value, goal, is_met in SCENARIOS[options.scenario](options, Path(folder)):
+            verdict = goal if is_met else f"{goal} (missed)"
+            print(f"| {name} | {value:,.{1 if value < 1000 else 0}f} | {verdict} |", flush=True)
+            exit_code |= not is_met
+    return exit_code
 
 
 if __name__ == "__main__":
