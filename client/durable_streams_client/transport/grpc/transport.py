@@ -111,6 +111,7 @@ class GrpcTransport:
         self.pin = self._table.default.pin
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._retired_channels: list[grpc.aio.Channel] = []
+        self._stubs: dict[grpc.aio.Channel, StreamsAsyncStub] = {}
         """Channels from before the last TLS reload. They may still carry calls."""
         self._writers = WriterPool(self._table, self._create_writer)
         self._follower = Follower(self._table, self._stub, self._metadata)
@@ -316,9 +317,10 @@ class GrpcTransport:
 
     def _stub(self, target: str) -> "StreamsAsyncStub":
         channel = self._channel(target)
-        stub = StreamsStub(channel)
-        stub.Read = partial(_read_page, channel)  # type: ignore[assignment]
-        return stub
+        if channel not in self._stubs:  # Creating a stub takes about as long as a call.
+            stub = self._stubs[channel] = StreamsStub(channel)
+            stub.Read = partial(_read_page, channel)  # type: ignore[assignment]
+        return self._stubs[channel]
 
     def _channel(self, target: str) -> grpc.aio.Channel:
         if self._closed.is_set():
@@ -370,6 +372,7 @@ class GrpcTransport:
         await self._writers.aclose()
         await self._discovery.aclose()
         channels, self._channels, self._retired_channels = [*self._retired_channels, *self._channels.values()], {}, []
+        self._stubs.clear()
         for channel in channels:
             await channel.close()
 
