@@ -1,5 +1,6 @@
 """The settings of a connector."""
 
+import functools
 import hashlib
 import re
 from collections import Counter
@@ -138,6 +139,7 @@ class SyncConfig:
         return hashlib.sha256(repr((self.path, sorted(tables))).encode()).hexdigest()
 
 
+@functools.cache  # The replicator needs the event type of every change.
 def _split_name(name: str) -> tuple[str, str]:
     match = _TABLE_NAME.fullmatch(name)
     if match is None:

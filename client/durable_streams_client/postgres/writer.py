@@ -180,7 +180,9 @@ class StreamWriter:
         while True:
             outbox = await self._ready.get()
             try:
-                await (self._append(outbox) if outbox.offset else self._open(outbox))
+                if not outbox.offset:
+                    await self._open(outbox)
+                await self._append(outbox)
             except DurableStreamError as error:
                 await self._handle_error(outbox, error)
             if outbox.queue:
