@@ -13,6 +13,7 @@ import psycopg
 from msgspec.structs import replace
 
 from durable_streams_client.client import Client
+from durable_streams_client.errors import PermissionDeniedError
 from durable_streams_client.postgres.batching import RowChange
 from durable_streams_client.postgres.catalog import Table
 from durable_streams_client.postgres.config import SyncConfig
@@ -83,6 +84,8 @@ class Snapshotter:
             await self._snapshot(event_type)
         except _PostponedError as error:
             problem = str(error) or None
+        except PermissionDeniedError as error:
+            problem = f"cannot read a stream that may have rows of the table: {error}"
         except psycopg.Error as error:
             if error.sqlstate is None:  # The connection has failed.
                 raise

@@ -96,6 +96,8 @@ class StreamWriter:
     ) -> None:
         self._client, self._config, self._control, self._status = client, config, control, status
         self._wal_lsn, self._on_gap = wal_lsn, on_gap
+        self._end_lsn = wal_lsn
+        """An upper bound for the positions of this session. A position from there on is forged."""
         self._key = position_key(config.path)
         self._max_bytes = config.max_append_bytes - MAX_POSITION_BYTES
         self._batch_numbers = count()
@@ -118,6 +120,7 @@ class StreamWriter:
         if outbox is None:
             outbox = self._outboxes[path] = _Outbox(self._client.stream(path, content_type=JSON))
         outbox.queue.append(change)
+        self._end_lsn = max(self._end_lsn, change.lsn + 1)
         self._buffered_bytes += len(change.data) + CHANGE_OVERHEAD_BYTES
         if outbox not in self._active:
             self._active.add(outbox)
@@ -241,12 +244,13 @@ class StreamWriter:
         return head.offset, await read_position(stream, self._key, head.offset)
 
     def _get_written(self, position: Position | None) -> tuple[int, int]:
-        """Return the last change that a stream contains, unless its position refers to another WAL."""
+        """Return the last change that a stream contains, unless its position is forged or refers to another WAL."""
         checkpoint, epoch = self._control.checkpoint, self._control.epoch
         assert checkpoint is not None
         if position is None or not checkpoint.min_epoch <= position.epoch <= epoch:
             return 0, 0
-        return (position.lsn, position.change) if position.epoch == epoch or position.lsn < self._wal_lsn else (0, 0)
+        end_lsn = self._end_lsn if position.epoch == epoch else self._wal_lsn
+        return (position.lsn, position.change) if position.lsn < end_lsn else (0, 0)
 
     async def _append(self, outbox: _Outbox) -> None:
         """Send the next batch. After an unknown outcome, this repeats the same request, which can succeed only once."""
