@@ -233,7 +233,7 @@ gateway:
   podLabels: {}
 
 postgresSync:
-  # -- Deploy a connector that syncs PostgreSQL tables to a stream; see docs/operations/postgres.md.
+  # -- Deploy a connector that syncs PostgreSQL tables to streams; see docs/operations/postgres.md.
   enabled: false
   # -- Number of connectors. One is active, and the others are standbys.
   replicas: 1
@@ -243,12 +243,16 @@ postgresSync:
   secretKey: dsn
   # -- Name of a Secret to mount at /etc/postgres-tls, for the DSN's `sslrootcert`, `sslcert` and `sslkey`.
   tlsSecret: ""
-  # -- Path of the stream that receives the changes.
+  # -- Path of the main stream, which receives the tables that have no `stream` of their own.
   stream: ""
   # -- Name of the replication slot and the publication. Defaults to a name derived from `stream`.
   slot: ""
-  # -- Tables to sync, as in the connector's TOML file, for example `[{name: public.todos, where: "NOT archived"}]`.
+  # -- Tables to sync, as in the connector's TOML file, for example `[{name: public.todos, stream: "org/{org_id}/db"}]`.
   tables: []
+  # -- Enable compaction on the streams, so that new readers load little more than the current rows.
+  compact: true
+  # -- Prefixes (such as `org/`) or paths of routes that you have removed. The token covers them, so that their rows can be deleted.
+  previousPaths: []
   # -- Additional environment variables. Set DURABLE_STREAMS_TOKEN here if the auth file has no signing key.
   extraEnv: []
   # -- Resources of the connector container.

@@ -99,6 +99,8 @@ def healthy_series() -> list[dict[str, str]]:
         series("postgres_active", f"0+0x104 1+0x{SAMPLES_PER_HOUR - 105}", pod="c-1", slot="app"),
         series("postgres_lag_seconds", f"0+0x104 75+0x4 0+0x{SAMPLES_PER_HOUR - 110}", pod="c-1", slot="app"),
         series("postgres_retained_wal_bytes", constant(5e7), pod="c-1", slot="app"),
+        series("postgres_problems", f"0+0x104 1+0x4 0+0x{SAMPLES_PER_HOUR - 110}", pod="c-1", slot="app"),
+        series("postgres_skipped_rows_total", constant(0), pod="c-1", slot="app"),
     ]
     rows += [series("raft_follower_active", constant(1), pod="s-0", peer=peer) for peer in PODS[1:]]
     return rows
@@ -170,6 +172,12 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     "DurableStreamsPostgresSyncLagging": faulty_series(
         series("postgres_lag_seconds", constant(90), pod="c-1", slot="app")
     ),
+    "DurableStreamsPostgresSyncSuspended": faulty_series(
+        series("postgres_problems", constant(1), pod="c-1", slot="app")
+    ),
+    "DurableStreamsPostgresRowsSkipped": faulty_series(
+        series("postgres_skipped_rows_total", f"0+0x60 1+0x{SAMPLES_PER_HOUR - 61}", pod="c-1", slot="app")
+    ),
 }
 
 
@@ -223,6 +231,16 @@ def test_postgres_sync_down_fires_after_all_connectors_disappear(tmp_path: Path)
 def test_postgres_sync_lagging_fires_on_retained_wal(tmp_path: Path) -> None:
     rows = faulty_series(series("postgres_retained_wal_bytes", constant(2e9), pod="c-1", slot="app"))
     assert check_alerts(tmp_path, rows, {"DurableStreamsPostgresSyncLagging": True}, "30m") == ""
+
+
+@pytest.mark.parametrize(
+    ("values", "at", "fires"),
+    [("3+0x600", "30m", True), ("3+0x600", "70m", False), ("3+0x400 4+0x200", "110m", True)],
+    ids=["before-first-scrape", "an-hour-later", "another-row"],
+)
+def test_postgres_rows_skipped_fires_for_an_hour(tmp_path: Path, values: str, at: str, fires: bool) -> None:
+    rows = [series("postgres_skipped_rows_total", values, pod="c-0", slot="app")]
+    assert check_alerts(tmp_path, rows, {"DurableStreamsPostgresRowsSkipped": fires}, at) == ""
 
 
 def test_quorum_lost_fires_for_an_hour_after_all_nodes_disappear(tmp_path: Path) -> None:

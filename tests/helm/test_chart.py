@@ -189,20 +189,38 @@ def test_postgres_connector_loads_its_config_and_can_reach_the_nodes() -> None:
     name = f"{find_one(objects, 'StatefulSet')['metadata']['name']}-postgres-sync"
     config = SyncConfig(dsn="", **parse_config(find_one(objects, "ConfigMap", name)["data"]["postgres.toml"]))
     assert config.tables[0] == TableConfig("public.todos", ["id", "title", "state"], "state <> 'archived'")
+    assert config.tables[1] == TableConfig("public.users", stream="org/{org_id}/db")
+    assert not config.compact
     labels = find_one(objects, "Deployment", name)["spec"]["selector"]
     policy = find_one(objects, "NetworkPolicy", name.replace("postgres-sync", "nodes"))
     (rule,) = (rule for rule in policy["spec"]["ingress"] if {"port": "grpc"} in rule["ports"])
     assert {"podSelector": labels} in rule["from"]
 
 
-def test_postgres_connector_reads_its_secrets_and_mints_a_token_for_its_stream_only() -> None:
+def test_unready_postgres_connector_is_scraped_and_does_not_block_a_rollout() -> None:
+    objects = render(values=CHART / "ci" / "secure-values.yaml")
+    deployment = find_one(objects, "Deployment", "rel-durable-streams-postgres-sync")["spec"]
+    assert deployment["strategy"] == {"type": "Recreate"}
+    (container,) = deployment["template"]["spec"]["containers"]
+    assert {container[probe]["httpGet"]["path"] for probe in ("startupProbe", "livenessProbe")} == {"/livez"}
+    service = find_one(objects, "Service", "rel-durable-streams-ops")["spec"]
+    assert service["publishNotReadyAddresses"]
+    assert service["selector"].items() <= deployment["template"]["metadata"]["labels"].items()
+
+
+def test_postgres_connector_reads_its_secrets_and_mints_a_token_for_its_streams_only() -> None:
     objects = render(values=CHART / "ci" / "secure-values.yaml")
     pod = find_one(objects, "Deployment", "rel-durable-streams-postgres-sync")["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     variables = {variable["name"]: variable.get("value") or variable["valueFrom"] for variable in container["env"]}
     assert variables["DURABLE_STREAMS_POSTGRES_DSN"] == {"secretKeyRef": {"name": "app-database", "key": "dsn"}}
-    assert variables["STREAM"] == "app/db"
-    assert '--create "$STREAM" --append "$STREAM" --read "$STREAM")' in container["args"][0]
+    assert re.findall(r"--allow ([^\s)]+)", container["args"][0]) == [
+        "create+read+append+delete:app/db",
+        "create+read+append+delete+list:app/db/",
+        "create+read+append+delete:shared/price%20list",
+        "create+read+append+delete+list:org/",
+        "create+read+append+delete+list:team/",
+    ]
     secrets = {volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume}
     assert secrets == {"streams-auth", "streams-tls", "app-database-ca"}
 

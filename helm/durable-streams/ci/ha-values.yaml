@@ -30,7 +30,8 @@ postgresSync:
   slot: app
   tables:
     - {name: public.todos, columns: [id, title, state], where: "state <> 'archived'"}
-    - {name: public.users}
+    - {name: public.users, stream: "org/{org_id}/db"}
+  compact: false
 ingress:
   enabled: true
   className: nginx

@@ -16,6 +16,11 @@ postgresSync:
   existingSecret: app-database
   tlsSecret: app-database-ca
   stream: app/db
-  tables: [{name: public.todos}]
+  tables:
+    - {name: public.plans}
+    - {name: public.prices, stream: shared/price list}
+    - {name: public.orgs, stream: "org/{id}/db"}
+    - {name: public.todos, stream: "org/{org_id}/db"}
+  previousPaths: [team/]
 metrics:
   serviceMonitor: {enabled: true}

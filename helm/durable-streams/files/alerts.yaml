@@ -289,3 +289,20 @@ groups:
           description: >-
             Retained WAL can fill the disk of the PostgreSQL server. Check `durable-streams postgres status`, and look
             for a slow cluster or a long transaction.
+      - alert: DurableStreamsPostgresSyncSuspended
+        expr: max by (namespace, job, slot) (durable_streams_postgres_problems) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The connector of the replication slot {{ $labels.slot }} cannot sync a table or a stream."
+          description: Its readers see stale rows. The connector's log and `/readyz` name the cause.
+      - alert: DurableStreamsPostgresRowsSkipped
+        # The `or` branch fires for rows that a new connector skipped before its first scrape.
+        expr: >-
+          max by (namespace, job, slot) (increase(durable_streams_postgres_skipped_rows_total[1h]) > 0
+          or (durable_streams_postgres_skipped_rows_total > 0
+          unless last_over_time(durable_streams_postgres_skipped_rows_total[1h] offset 1h)))
+        labels: {severity: warning}
+        annotations:
+          summary: "The connector of the replication slot {{ $labels.slot }} has skipped rows in the last hour."
+          description: Readers lack these rows. The log message `skipping a row` names each row and the reason.

@@ -6,9 +6,21 @@ app.kubernetes.io/component: postgres-sync
 {{- end -}}
 
 {{- define "ds.postgresToml" -}}
-{{- $config := dict "stream" .Values.postgresSync.stream "tables" .Values.postgresSync.tables -}}
+{{- $config := dict "stream" .Values.postgresSync.stream "compact" .Values.postgresSync.compact "tables" .Values.postgresSync.tables -}}
 {{- with .Values.postgresSync.slot }}{{ $_ := set $config "slot" . }}{{ end -}}
 {{- toToml $config | trim -}}
+{{- end -}}
+
+{{/* The scopes of the connector's token, separated by spaces: the main stream, the prefix of the control stream, and the
+fixed part of each route. Percent-encoding, which scopes require, also makes the paths safe in a shell. */}}
+{{- define "ds.postgresScopes" -}}
+{{- $main := trimAll "/" .stream -}}
+{{- $paths := list $main (printf "%s/" $main) -}}
+{{- range .tables }}{{ with .stream }}{{ $paths = append $paths (trimAll "/" . | splitList "{" | first) }}{{ end }}{{ end -}}
+{{- range concat $paths .previousPaths | uniq -}}
+{{- $path := urlquery . | replace "%2F" "/" | replace "+" "%20" -}}
+{{- printf "create+read+append+delete%s:%s " (ternary "+list" "" (hasSuffix "/" .)) $path -}}
+{{- end -}}
 {{- end -}}
 
 {{/* The token exists only in the process. After a key rotation, the connector exits and the restart mints a new one.
@@ -16,8 +28,10 @@ It has no subject, so that neither a logout nor a full revocation list revokes i
 {{- define "ds.postgresCommand" -}}
 {{- if .Values.auth.existingSecret }}
 if [ -z "${DURABLE_STREAMS_TOKEN:-}" ]; then
-  DURABLE_STREAMS_TOKEN=$(durable-streams token mint --ttl 365d \
-    --create "$STREAM" --append "$STREAM" --read "$STREAM")
+  DURABLE_STREAMS_TOKEN=$(durable-streams token mint --ttl 365d
+    {{- range include "ds.postgresScopes" .Values.postgresSync | trim | splitList " " }} \
+    --allow {{ . }}
+    {{- end }})
   export DURABLE_STREAMS_TOKEN
 fi
 {{- end }}
@@ -46,7 +60,6 @@ args:
   - |
     {{- include "ds.postgresCommand" . | trim | nindent 4 }}
 env:
-  - {name: STREAM, value: {{ .Values.postgresSync.stream | quote }}}
   - name: DURABLE_STREAMS_POSTGRES_DSN
     valueFrom:
       secretKeyRef: {name: {{ .Values.postgresSync.existingSecret | quote }}, key: {{ .Values.postgresSync.secretKey | quote }}}

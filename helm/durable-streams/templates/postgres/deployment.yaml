@@ -19,7 +19,7 @@ metadata:
     app.kubernetes.io/component: postgres-sync
 spec:
   replicas: {{ .Values.postgresSync.replicas }}
-  # Connectors with different table lists must not take turns on one slot.
+  # A rolling update would never finish: a connector exits while the active one has another configuration.
   strategy: {type: Recreate}
   selector:
     matchLabels:
