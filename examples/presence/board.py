@@ -1,5 +1,6 @@
 """A live task board: the tasks are rows in Postgres, and the people and agents who work on them are rows in a stream.
 
+Each organization is a tenant with its own two streams.
 ``make presence`` starts this application together with Postgres, a node and the connector.
 """
 
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Annotated
 
 import psycopg
-from fastapi import Body, FastAPI, HTTPException, Request
+from fastapi import Body, Depends, FastAPI, HTTPException, Request
 from fastapi.responses import FileResponse
 from fastapi.staticfiles import StaticFiles
 
@@ -37,6 +38,8 @@ DSN = os.environ.get("DURABLE_STREAMS_POSTGRES_DSN", "")
 PAUSE_S = float(os.environ.get("AGENT_PAUSE", "4"))
 """The time that an agent spends on one task."""
 ACTIVITIES = ("reading the history", "searching the docs", "writing a draft", "checking the result")
+ORGS_BY_TOKEN = {"demo-acme": "acme", "demo-globex": "globex"}
+"""The tenant of each bearer token. A real application would issue secret tokens when its users log in."""
 
 
 @dataclass(frozen=True)
@@ -91,26 +94,43 @@ async def run_agents(team: StreamDB, tasks: Mapping[str, Task], *names: str) -> 
 
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    async with Client(TARGETS) as client:
-        team_stream = client.stream("presence/team", content_type="application/json")
-        tasks_stream = client.stream("presence/tasks", content_type="application/json")
-        await team_stream.create()
-        await tasks_stream.create()  # The connector may still be starting.
-        async with StreamDB(team_stream, Team) as team, StreamDB(tasks_stream, Tables) as tables:
-            app.state.team_stream = team_stream
-            agents_task = asyncio.create_task(run_agents(team, tables[Tables.tasks], "Ada", "Grace"))
-            yield
-            agents_task.cancel()
+    async with Client(TARGETS) as client, contextlib.AsyncExitStack() as stack:
+        app.state.team_streams = {}
+        for org in ORGS_BY_TOKEN.values():
+            team_stream = client.stream(f"presence/org/{org}/team", content_type="application/json")
+            tasks_stream = client.stream(f"presence/org/{org}/tasks", content_type="application/json")
+            await team_stream.create()
+            await tasks_stream.create()  # The connector creates it only when it writes the tenant's first row.
+            team = await stack.enter_async_context(StreamDB(team_stream, Team))
+            tables = await stack.enter_async_context(StreamDB(tasks_stream, Tables))
+            app.state.team_streams[org] = team_stream
+            stack.callback(asyncio.create_task(run_agents(team, tables[Tables.tasks], "Ada", "Grace")).cancel)
+        yield
     await read_proxy.aclose()
 
 
 app = FastAPI(lifespan=lifespan)
 
 
+def find_org(request: Request) -> str | None:
+    """Return the tenant of the request's bearer token, or None if the token is unknown."""
+    return ORGS_BY_TOKEN.get(request.headers.get("authorization", "").removeprefix("Bearer "))
+
+
+def require_org(request: Request) -> str:
+    """Return the tenant of the request, or reject the request."""
+    if org := find_org(request):
+        return org
+    raise HTTPException(401, "the token is missing or unknown")
+
+
+Org = Annotated[str, Depends(require_org)]
+
+
 def commit(statement: str, *parameters: object) -> dict[str, str]:
     """Change one task, and return the transaction ID that the page will see in the stream."""
     try:
-        # Authorize the visitor here. A real application would also use a connection pool.
+        # A real application would use a connection pool.
         with psycopg.connect(DSN) as connection:  # Commits when the block ends.
             row = connection.execute(statement + " RETURNING pg_current_xact_id()::xid::text", parameters).fetchone()
     except psycopg.IntegrityError as error:
@@ -121,26 +141,25 @@ def commit(statement: str, *parameters: object) -> dict[str, str]:
 
 
 @app.post("/api/tasks/{task_id}")
-def add_task(task_id: str, title: Annotated[str, Body(embed=True)]) -> dict[str, str]:
-    return commit("INSERT INTO tasks (id, title) VALUES (%s, %s)", task_id, title)
+def add_task(org: Org, task_id: str, title: Annotated[str, Body(embed=True)]) -> dict[str, str]:
+    return commit("INSERT INTO tasks (id, org_id, title) VALUES (%s, %s, %s)", task_id, org, title)
 
 
 @app.patch("/api/tasks/{task_id}")
-def mark_task(task_id: str, done: Annotated[bool, Body(embed=True)]) -> dict[str, str]:
-    return commit("UPDATE tasks SET done = %s WHERE id = %s", done, task_id)
+def mark_task(org: Org, task_id: str, done: Annotated[bool, Body(embed=True)]) -> dict[str, str]:
+    return commit("UPDATE tasks SET done = %s WHERE id = %s AND org_id = %s", done, task_id, org)
 
 
 @app.delete("/api/tasks/{task_id}")
-def remove_task(task_id: str) -> dict[str, str]:
-    return commit("DELETE FROM tasks WHERE id = %s", task_id)
+def remove_task(org: Org, task_id: str) -> dict[str, str]:
+    return commit("DELETE FROM tasks WHERE id = %s AND org_id = %s", task_id, org)
 
 
 @app.post("/api/members")
-async def write_members(request: Request) -> None:
+async def write_members(org: Org, request: Request) -> None:
     """Append a page's events. The page has applied them optimistically, and waits to read them back."""
     events = await request.body()
-    # Authorize the visitor here. Validate the events, because a malformed one would stop the JavaScript library in
-    # every other browser.
+    # Validate the events, because a malformed one would stop the JavaScript library in every other browser.
     try:
         errors = [event.reason for event in parse_events(events) if isinstance(event, Malformed)]
     except ValueError as error:
@@ -149,13 +168,14 @@ async def write_members(request: Request) -> None:
         raise HTTPException(400, errors[0])
     while True:
         with contextlib.suppress(OutcomeUnknownError):  # A node failed. Retrying is safe: the events are idempotent.
-            await app.state.team_stream.append(events)
+            await app.state.team_streams[org].append(events)
             return
 
 
-def allow(_: Request, path: str) -> bool:
-    """Allow anyone to read the board's two streams."""
-    return path in {"presence/tasks", "presence/team"}
+def allow(request: Request, path: str) -> bool:
+    """Allow a token to read only the two streams of its tenant."""
+    org = find_org(request)
+    return org is not None and path in {f"presence/org/{org}/tasks", f"presence/org/{org}/team"}
 
 
 read_proxy = ReadProxy(URLS, allow)

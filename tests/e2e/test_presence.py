@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.e2e import examples
@@ -28,6 +29,7 @@ TITLES = [
     "Find out why the build is slow",
     "Plan the next week",
 ]
+GLOBEX_TITLES = ["Order new laptops", "Prepare the audit"]
 ROWS = "[...document.querySelectorAll('li')]"
 ALL_TASKS_ASSIGNED = (
     f"{ROWS}.every((row) => row.querySelector(':checked') || row.querySelectorAll('span').length === 1)"
@@ -142,6 +144,25 @@ async def test_users_and_agents_converge_across_leader_failure(board: Board, tmp
         await second.wait_until("!document.body.innerText.includes('Kyle')")
 
 
+async def test_each_tenant_sees_only_its_own_rows(board: Board, tmp_path: Path) -> None:
+    async with join_as("Kyle", board, tmp_path) as acme, join_as("Sam", board, tmp_path) as globex:
+        await globex.evaluate("[...document.querySelectorAll('nav a')].at(-1).click()")
+        await expect_titles(globex, GLOBEX_TITLES)
+        await add_task(globex, "Private")
+        await expect_titles(globex, [*GLOBEX_TITLES, "Private"])
+        await globex.wait_until(IS_SETTLED)
+        board.psql("UPDATE tasks SET org_id = 'globex' WHERE id = '2'")
+        await expect_titles(globex, [TITLES[1], *GLOBEX_TITLES, "Private"])
+        await expect_titles(acme, [TITLES[0], *TITLES[2:]])
+
+    async with httpx.AsyncClient(base_url=board.url, headers={"authorization": "Bearer demo-acme"}) as http:
+        assert (await http.get("/streams/presence/org/acme/tasks")).status_code == 200
+        for path in ("org/globex/tasks", "org/globex/team", "db/-/sync"):
+            assert (await http.get(f"/streams/presence/{path}")).status_code == 403
+        assert (await http.delete("/api/tasks/5")).status_code == 404
+        assert (await http.delete("/api/tasks/1", headers={"authorization": "Bearer other"})).status_code == 401
+
+
 async def test_statements_typed_in_psql_appear_on_page(board: Board, tmp_path: Path) -> None:
     async with join_as("Kyle", board, tmp_path) as tab:
         assert board.psql() == "UPDATE 1"
@@ -162,7 +183,7 @@ async def test_optimistic_write_settles_with_its_transaction_or_rolls_back(board
         with board.connector_killed():
             await add_task(tab, "Optimistic")
             await expect_titles(tab, [*TITLES, "Optimistic"])
-            wait_until(lambda: board.psql("SELECT count(*) FROM tasks") == "5", "the write was not committed")
+            wait_until(lambda: board.psql("SELECT count(*) FROM tasks") == "7", "the write was not committed")
             assert not await tab.evaluate(IS_SETTLED)
         await tab.wait_until(IS_SETTLED)
         await click(tab, 0, "[type=checkbox]")
@@ -170,7 +191,7 @@ async def test_optimistic_write_settles_with_its_transaction_or_rolls_back(board
         titles = [TITLES[0], *TITLES[2:], "Optimistic"]
         await expect_titles(tab, titles)
         await tab.wait_until(f"{IS_SETTLED} && {ROWS}[0].querySelector(':checked')")
-        wait_until(lambda: board.psql("SELECT count(*) FROM tasks WHERE NOT done") == "3", "a write is missing")
+        wait_until(lambda: board.psql("SELECT count(*) FROM tasks WHERE NOT done") == "5", "a write is missing")
         assert not await tab.evaluate("document.querySelector('[role=alert]')?.innerText")
 
         await add_task(tab, "Optimistic")

@@ -4,7 +4,7 @@ import { eq } from "@durable-streams/state/db"
 import { useLiveQuery } from "@tanstack/react-db"
 import { useState } from "react"
 import { createRoot } from "react-dom/client"
-import { me, postgres, team } from "./db.js"
+import { me, org, orgs, postgres, team } from "./db.js"
 
 function Board() {
   const { data: rows } = useLiveQuery((query) =>
@@ -32,17 +32,23 @@ function Board() {
     <>
       <aside>
         <span className="brand">Presence Board</span>
+        <nav>
+          {Object.entries(orgs).map(([id, label]) => (
+            <a key={id} href={`/?org=${id}`} aria-current={id === org}>{label}</a>
+          ))}
+        </nav>
         <label>
           <small>Your name</small>
           <input name="name" value={name} onChange={(event) => setName((sessionStorage.name = event.target.value))} />
         </label>
         <small>Try these in psql. The terminal shows how to connect.</small>
         <code>UPDATE tasks SET done = true WHERE id = '1';</code>
-        <code>INSERT INTO tasks (title) VALUES ('Ship it');</code>
+        <code>INSERT INTO tasks (org_id, title) VALUES ('{org}', 'Ship it');</code>
+        <code>UPDATE tasks SET org_id = 'globex' WHERE id = '2';</code>
         <code>TRUNCATE tasks;</code>
       </aside>
       <main>
-        <h1>Who works on what</h1>
+        <h1>Who works on what at {orgs[org]}</h1>
         <p>Tasks come from Postgres, and people and agents from a stream. Click a task to join it.</p>
         <ul>
           {[...Map.groupBy(rows, (row) => row.task.id).values()].map((group) => {

@@ -4,11 +4,19 @@
 
 import { createStateSchema, createStreamDB } from "@durable-streams/state/db"
 
+export const orgs = { acme: "Acme", globex: "Globex" }
+export const org = new URLSearchParams(location.search).get("org") ?? "acme"
+const authorization = `Bearer demo-${org}` // A real page would get its token when the user logs in.
+
 const schema = { "~standard": { version: 1, vendor: "board", validate: (value) => ({ value }) } } // Accepts any row.
-const stream = (name) => ({ url: `${location.origin}/streams/presence/${name}`, contentType: "application/json" })
+const stream = (name) => ({
+  url: `${location.origin}/streams/presence/org/${org}/${name}`,
+  contentType: "application/json",
+  headers: { authorization },
+})
 
 async function request(method, path, body) {
-  const headers = { "content-type": "application/json" }
+  const headers = { authorization, "content-type": "application/json" }
   const response = await fetch(`/api/${path}`, { method, headers, body: JSON.stringify(body), keepalive: true })
   if (response.ok) return response.json()
   const { detail = response.statusText } = await response.json().catch(() => ({}))
@@ -17,7 +25,8 @@ async function request(method, path, body) {
 
 export const postgres = createStreamDB({
   streamOptions: stream("tasks"),
-  state: createStateSchema({ tasks: { schema, type: "tasks", primaryKey: "id" } }),
+  // The library overwrites the `primaryKey` field with a string, so that field is not a column.
+  state: createStateSchema({ tasks: { schema, type: "tasks", primaryKey: "_key" } }),
   actions: ({ db }) => {
     const commit = (method) => async ({ id, ...columns }) => {
       const { txid } = await request(method, `tasks/${encodeURIComponent(id)}`, columns)
@@ -27,7 +36,7 @@ export const postgres = createStreamDB({
     }
     const { tasks } = db.collections
     return {
-      add: { onMutate: (task) => tasks.insert({ ...task, done: false, created_at: new Date().toISOString() }), mutationFn: commit("POST") },
+      add: { onMutate: (task) => tasks.insert({ ...task, _key: task.id, done: false, created_at: new Date().toISOString() }), mutationFn: commit("POST") },
       mark: { onMutate: ({ id, done }) => tasks.update(id, (task) => { task.done = done }), mutationFn: commit("PATCH") },
       remove: { onMutate: ({ id }) => tasks.delete(id), mutationFn: commit("DELETE") },
     }
