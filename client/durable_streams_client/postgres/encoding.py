@@ -5,6 +5,7 @@ has the same key and value whichever way it came.
 """
 
 import contextlib
+import re
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Literal
 
@@ -41,6 +42,7 @@ class IncompleteChangeError(Exception):
 _encode = msgspec.json.Encoder().encode
 _split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode_event = msgspec.json.Decoder(Event).decode
+_ESCAPE = re.compile(rb"\\ud[89ab]..\\ud[c-f]..|(?P<lone_surrogate>\\ud[89a-f]..)|\\.", re.IGNORECASE)
 
 
 def encode_write(
@@ -57,8 +59,12 @@ def encode_delete(event_type: str, key: str, txid: str | None = None) -> bytes:
 
 def decode_events(data: bytes) -> list[Event]:
     """Decode comma-separated JSON messages, and omit those that are not events."""
+    try:
+        messages = _split_array(b"[%b]" % data)
+    except msgspec.DecodeError:  # The server accepts lone surrogates from other writers, but msgspec rejects them.
+        messages = _split_array(b"[%b]" % _ESCAPE.sub(lambda each: b"?" if each["lone_surrogate"] else each[0], data))
     events = []
-    for message in _split_array(b"[%b]" % data):
+    for message in messages:
         with contextlib.suppress(msgspec.DecodeError):
             events.append(_decode_event(message))
     return events

@@ -7,7 +7,8 @@ from typing import Any
 import msgspec
 
 from durable_streams_client.postgres.config import BOOKKEEPING_TYPE
-from durable_streams_client.state.events import Change, build_change, parse_events
+from durable_streams_client.postgres.encoding import decode_events
+from durable_streams_client.state.events import build_change
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import Offset
 
@@ -44,10 +45,10 @@ def encode_bookkeeping(key: str, value: Any) -> bytes:
 async def read_position(stream: Stream, key: str, before: Offset) -> Position | None:
     """Read backward from ``before``, and return the last position, or None if the stream has none."""
     async for page in stream.read_backward(10, before=before):
-        for event in reversed(parse_events(page.data)):
-            if isinstance(event, Change) and (event.type, event.key) == (BOOKKEEPING_TYPE, key):
-                with contextlib.suppress(msgspec.ValidationError):
-                    return msgspec.convert(event.value, Position)
+        for event in reversed(decode_events(page.data.strip()[1:-1])):
+            if (event.type, event.key) == (BOOKKEEPING_TYPE, key):
+                with contextlib.suppress(msgspec.DecodeError):
+                    return msgspec.json.decode(event.value, type=Position)
                 return None
     return None
 

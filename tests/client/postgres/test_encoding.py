@@ -128,6 +128,12 @@ def test_rejects_change_with_omitted_value(change: RowMessage) -> None:
         encode(build_encoder("id", stream="org/{a}"), change)
 
 
+def test_decodes_events_next_to_a_lone_surrogate_without_changing_them() -> None:
+    value = rb'{"pair":"\uD83D\ude00","backslash":"\\ud800"}'
+    event = b'{"type":"t","key":"1","value":%b,"headers":{"operation":"insert"}}' % value
+    assert [bytes(each.value) for each in decode_events(rb'"\udc00\ud800",%b,{"a":"\uD800"}' % event)] == [value]
+
+
 def test_composite_key_is_json_array_in_key_order() -> None:
     assert build_encoder("b", "id").key(["1", None, "é"]) == '["é","1"]'
 
