@@ -16,6 +16,16 @@ from durable_streams_client.postgres.position import parse_lsn
 from durable_streams_client.postgres.slots import lock_key
 from durable_streams_client.postgres.status import SyncStatus
 
+WAL_END_QUERY = """
+SELECT lsn::text, CASE WHEN mod(lsn - '0/0', current_setting('wal_block_size')::int) = 0
+    AND pg_current_wal_insert_lsn() - lsn > 40 THEN pg_current_xact_id() END
+FROM pg_current_wal_flush_lsn() lsn
+"""
+"""The query for the flushed end of the WAL.
+
+A flush that ends with a page can cut a record, and replication cannot reach that position until the next flush. An idle
+server delays it by 15 seconds, so the query then commits an empty transaction. A page header has at most 40 bytes.
+"""
 _SLOT_PATIENCE_S = 2.0
 _HOLDER_HAS_LOCK = """
 WITH locks AS (
@@ -81,7 +91,7 @@ class Source:
 
     async def read_wal_lsn(self) -> int:
         """Return the end of the WAL that the server has flushed."""
-        return parse_lsn((await self._fetch("SELECT pg_current_wal_flush_lsn()::text"))[0])
+        return parse_lsn((await self._fetch(WAL_END_QUERY))[0])
 
     async def read_clock_ms(self) -> int:
         """Return the server's Unix time in milliseconds."""

@@ -21,6 +21,7 @@ from durable_streams_client.postgres.routing import Route
 from durable_streams_client.postgres.row_index import RowIndex
 from durable_streams_client.postgres.scan import TableScanner
 from durable_streams_client.postgres.slots import read_slot_status
+from durable_streams_client.postgres.source import WAL_END_QUERY
 from durable_streams_client.postgres.tasks import SessionInterruptedError
 
 _POLL_INTERVAL_S = 0.2
@@ -117,7 +118,7 @@ async def _compare(client: Client, config: SyncConfig, control: ControlStream, t
         await load(as_recent=False)
         async with TableScanner.open(config, table) as scanner:
             suspects = [each async for each in _scan(scanner, index, event_type)]
-            cursor = await scanner.connection.execute("SELECT pg_current_wal_flush_lsn()::text")
+            cursor = await scanner.connection.execute(WAL_END_QUERY)
             lsn = parse_lsn((await cursor.fetchall())[0][0])
         suspects += (RowDifference(event_type, path, key, "extra") for path, key in index.iter_rows())
         if suspects:
