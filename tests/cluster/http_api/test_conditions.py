@@ -69,6 +69,6 @@ async def test_explains_rejected_filter_in_every_read_mode(query: str) -> None:
     assert b"one stream per tenant" in response.body
 
 
-@pytest.mark.parametrize("parameter", ["monkey=key", "up_to", "somewhere=columns", "whereabouts"])
+@pytest.mark.parametrize("parameter", ["monkey=key", "up_to", "a_where=columns", "where_a"])
 async def test_rejects_unknown_parameter_only_on_delete(parameter: str) -> None:
     assert await find_accepted(parameter=parameter) == {line for line in REQUESTS if not line.startswith("DELETE")}
