@@ -146,7 +146,7 @@ def test_stores_five_times_the_disk_and_replaces_a_node_without_downloads(
         start_servers(replaced)
         wait_until(lambda: read_applied_index(replaced) >= applied_index, "the node did not catch up")
         report(f"an empty node caught up in {time.monotonic() - started_s:.1f} s")
-        assert count_requests(replaced, "get") == 1, "only the access check may read from the bucket"
+        assert count_requests(replaced, "get") <= 2, "only the checks of the access and the URL may read the bucket"
         assert [count_requests(node, "get") for node in others] == downloads
         asyncio.run(verify_all(replaced, writers))
         assert max(peaks_mib) <= MEMORY_BUDGET_MIB + PROCESS_OVERHEAD_MIB
