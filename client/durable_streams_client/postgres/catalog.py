@@ -21,7 +21,9 @@ GENERATED_COLUMNS_VERSION = 180000
 
 # Types with an OID below 16384 are built in, and never change.
 _ATTRIBUTES = """
-SELECT attname AS name, atttypid::bigint AS type_oid, format_type(atttypid, atttypmod) AS type_name,
+SELECT attname AS name, atttypid::bigint AS type_oid,
+    concat(format_type(atttypid, atttypmod), (SELECT ' COLLATE ' || attcollation::regcollation FROM pg_type
+        WHERE oid = atttypid AND typtype = 'd' AND typcollation <> attcollation)) AS type_name,
     attnum AS number, attgenerated::text AS generated, a.xmin::text AS xmin, nested.*
 FROM pg_attribute a, LATERAL (
     WITH RECURSIVE types(oid) AS (
@@ -92,6 +94,7 @@ class Attribute(msgspec.Struct, frozen=True):
     """A column in the catalog.
 
     Attributes:
+        type_name: The type in a cast. It includes the column's collation if that conflicts with the one of a domain.
         generated: ``s`` for a stored generated column, ``v`` for a virtual one, and otherwise empty.
         xmin: The transaction that last altered the column.
         fields: The attributes of all composite types that the column's type contains.
