@@ -61,7 +61,7 @@ LEFT JOIN LATERAL (
         relkind::text AS kind, has_schema_privilege(s.oid, 'USAGE') AS can_use_schema,
         has_table_privilege(c.oid, 'SELECT') AS can_select, row_security_active(c.oid) AS hides_rows,
         ancestors.oids::bigint[] AS ancestors, coalesce(condeferrable, false) AS has_deferrable_key,
-        coalesce(quote_ident(conname), '') AS key_name,
+        coalesce(quote_ident(conname), '') AS key_name, coalesce(pk.oid, 0)::bigint AS key_oid,
         ARRAY(SELECT attname FROM unnest(conkey) WITH ORDINALITY k(number, position)
             JOIN pg_attribute ON attrelid = c.oid AND attnum = number ORDER BY position) AS key,
         ARRAY(SELECT DISTINCT opcnamespace::regnamespace::text FROM pg_index
@@ -74,7 +74,7 @@ LEFT JOIN LATERAL (
         r.oid IS NOT NULL AS is_listed, r.prattrs IS NOT NULL AS has_column_list, r.prqual IS NOT NULL AS has_filter,
         concat_ws('/', p.oid, p.xmin, r.oid) AS publication_version
     FROM pg_namespace s JOIN pg_class c ON relnamespace = s.oid AND relname = wanted.name::name
-    LEFT JOIN pg_constraint ON conrelid = c.oid AND contype = 'p'
+    LEFT JOIN pg_constraint pk ON conrelid = c.oid AND contype = 'p'
     LEFT JOIN pg_publication p ON pubname = %(publication)s
     LEFT JOIN pg_publication_rel r ON prpubid = p.oid AND prrelid = c.oid
     CROSS JOIN LATERAL (
@@ -159,6 +159,7 @@ class Table(msgspec.Struct, frozen=True):
     """A synced table in the catalog. ``name``, ``schema`` and ``key_name`` are quoted.
 
     Attributes:
+        key_oid: The primary key constraint. While another one was in place, two rows may have had the same key.
         operator_schemas: The schemas that contain the comparison operators of the primary key.
         members: The table itself, followed by its partitions.
         is_published_with_schema: Whether the publication includes the whole schema or database, and so all rows.
@@ -178,6 +179,7 @@ class Table(msgspec.Struct, frozen=True):
     ancestors: tuple[int, ...]
     has_deferrable_key: bool
     key_name: str
+    key_oid: int
     key: tuple[str, ...]
     operator_schemas: tuple[str, ...]
     attributes: tuple[Attribute, ...]
@@ -217,7 +219,8 @@ class Table(msgspec.Struct, frozen=True):
         selection = {f"column {each.name}" for each in needed if config.columns is None or each.name in config.columns}
         selection |= {f"where {config.where}", f"stream {self.template}"}
         columns = [(each.number, each.name, each.type_oid, each.fields) for each in needed]
-        definition = (sorted(selection), config.json_as_text, self.oid, self.key, columns, self.publication_version)
+        key = (self.key_oid, self.key)
+        definition = (sorted(selection), config.json_as_text, self.oid, key, columns, self.publication_version)
         return TableVersion(
             hashlib.sha256(msgspec.json.encode(definition)).hexdigest()[:16],
             self.members[0].filenode,
