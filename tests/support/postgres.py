@@ -25,7 +25,7 @@ class Database:
 
     def connect(self) -> psycopg.Connection[tuple[Any, ...]]:
         """Open a connection in autocommit mode. It binds parameters on the client, so statements can be combined."""
-        return psycopg.connect(self.dsn, autocommit=True, cursor_factory=psycopg.ClientCursor)
+        return psycopg.connect(self.dsn, autocommit=True, client_encoding="UTF8", cursor_factory=psycopg.ClientCursor)
 
     def execute(self, sql: str, parameters: Sequence[Any] | Mapping[str, Any] | None = None) -> list[tuple[Any, ...]]:
         """Run statements in one transaction, and return the rows of the last one."""
@@ -39,6 +39,27 @@ class Database:
         """Run statements as ``execute`` does, and return the only value of the result."""
         [(value,)] = self.execute(sql, parameters)
         return value
+
+    @property
+    def major_version(self) -> int:
+        """The server's major version, such as 15."""
+        return int(self.value("SHOW server_version_num")) // 10_000
+
+    @contextlib.contextmanager
+    def override_server_setting(self, name: str, value: str) -> Iterator[None]:
+        """Change a setting of the whole server for the duration of a ``with`` block."""
+
+        def apply(statement: str, expected: str) -> None:
+            self.execute(statement)
+            self.execute("SELECT pg_reload_conf()")
+            wait_until(lambda: self.value(f"SHOW {name}") == expected, f"the server did not reload {name}")
+
+        original = self.value(f"SHOW {name}")
+        try:
+            apply(f"ALTER SYSTEM SET {name} = '{value}'", value)
+            yield
+        finally:
+            apply(f"ALTER SYSTEM RESET {name}", original)
 
     def drop_slots(self) -> None:
         """Disconnect the consumers of this database's replication slots, and drop the slots."""

@@ -1,28 +1,44 @@
 """A database, connector processes and streams, with the checks that compare the streams with the database."""
 
+import contextlib
 import json
+import re
 import subprocess
 import sys
+import time
 from collections import Counter
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+import httpx
+
 from durable_streams_client.errors import RetentionGoneError, StreamNotFoundError
 from durable_streams_client.postgres.config import BOOKKEEPING_TYPE, default_slot_name
+from durable_streams_client.postgres.metrics import PREFIX
 from durable_streams_client.postgres.position import parse_lsn
 from durable_streams_client.state import Collection, StateSchema
 from durable_streams_client.state.sync import StreamDB
 from durable_streams_client.sync import Client
 from durable_streams_client.types import START, Offset
 from tests.support.postgres import Database
-from tests.support.server_process import READY_TIMEOUT_S, Process, clean_environment, wait_until
+from tests.support.server_process import (
+    LOOPBACK,
+    READY_TIMEOUT_S,
+    Process,
+    Server,
+    clean_environment,
+    free_ports,
+    wait_until,
+)
 
 BARRIER = "barrier"
 """A table that every connector syncs. Writing to it advances the WAL, and makes the connector use the main stream."""
 KEY_FIELD = "_key"
 """The field to which ``StreamDB`` copies an event's key. It is not a column, so that no value is overwritten."""
+_CONTROL_POLL_INTERVAL_S = 0.1
+"""The connector stores a checkpoint about once per second, so faster polls only use CPU."""
 
 Row = dict[str, Any]
 Event = dict[str, Any]
@@ -44,6 +60,7 @@ class Pipeline:
         self._folder = folder
         self._config_file = folder / "connector.toml"
         self._connectors: list[Process] = []
+        self._ops_address = ""
         self._histories: dict[str, tuple[Offset, list[list[Event]]]] = {}
         database.execute(f"CREATE TABLE {BARRIER} (id serial PRIMARY KEY)")
 
@@ -61,19 +78,25 @@ class Pipeline:
         """Start a connector process without waiting for it. ``target`` overrides the pipeline's."""
         log = self._folder / f"connector-{len(self._connectors)}.log"
         variables = {**clean_environment(), **(environment or {})}
-        self._connectors.append(Process(self._build_command("sync", target), variables, self._folder, log))
+        self._ops_address = f"{LOOPBACK}:{free_ports(1)[0]}"
+        command = self._build_command("sync", "--ops", self._ops_address, "--target", target or self._target)
+        self._connectors.append(Process([*command, *self._arguments], variables, self._folder, log))
         return self._connectors[-1]
 
     def verify(self, *options: str) -> subprocess.CompletedProcess[str]:
         """Run ``postgres verify`` to completion."""
-        command = [*self._build_command("verify", None), *options]
+        return self.run("verify", "--target", self._target, *self._arguments, *options)
+
+    def run(self, name: str, *options: str) -> subprocess.CompletedProcess[str]:
+        """Run a ``postgres`` command with the config file to completion."""
+        command = self._build_command(name, *options)
         return subprocess.run(
             command, env=clean_environment(), capture_output=True, text=True, timeout=READY_TIMEOUT_S, check=False
         )
 
-    def _build_command(self, name: str, target: str | None) -> list[str]:
-        command = [sys.executable, "-m", "durable_streams_client.cli", "postgres", name]
-        return [*command, "--config", str(self._config_file), "--target", target or self._target, *self._arguments]
+    def _build_command(self, name: str, *options: str) -> list[str]:
+        program = [sys.executable, "-m", "durable_streams_client.cli"]
+        return [*program, "postgres", name, "--config", str(self._config_file), *options]
 
     def start(self, *tables: str | Mapping[str, Any], **settings: Any) -> Process:
         """Configure and launch a connector, and wait until it has completed its snapshot."""
@@ -112,6 +135,7 @@ class Pipeline:
         """)
 
         def has_caught_up() -> bool:
+            time.sleep(_CONTROL_POLL_INTERVAL_S)
             records = self.read_control()
             tables = {key.removeprefix("table/"): each for key, each in records.items() if key.startswith("table/")}
             if any(state["needs_snapshot"] for name, state in tables.items() if name not in suspended):
@@ -130,6 +154,34 @@ class Pipeline:
             return {}
         records = {event["key"]: event.get("value") for event in events if "key" in event}
         return {key: value for key, value in records.items() if value is not None}
+
+    def wait_until_ready(self) -> None:
+        """Wait until ``/readyz`` of the latest connector returns 200."""
+        self.wait_until(lambda: self._get("/readyz").status_code == 200, "the connector is not ready")
+
+    def wait_for_problem(self, text: str) -> None:
+        """Wait until ``/readyz`` of the latest connector returns 503 with a problem that contains ``text``."""
+
+        def is_reported() -> bool:
+            response = self._get("/readyz")
+            return response.status_code == 503 and text in response.text
+
+        self.wait_until(is_reported, f"/readyz does not report {text!r}")
+
+    def read_metric(self, name: str) -> float:
+        """Return a metric of the latest connector. ``name`` has no prefix."""
+        (value,) = re.findall(rf"^{PREFIX}{name}{{.*}} (\S+)$", self._get("/metrics").text, re.MULTILINE)
+        return float(value)
+
+    def _get(self, path: str) -> httpx.Response:
+        try:
+            return httpx.get(f"http://{self._ops_address}{path}", timeout=READY_TIMEOUT_S, verify=False)
+        except httpx.ConnectError:
+            return httpx.Response(502)  # The connector is not listening yet.
+
+    def snapshots(self) -> list[str]:
+        """Return the event type of each snapshot that the latest connector has started."""
+        return re.findall(r"starting a snapshot.* type=(\S+)", self._connectors[-1].stderr)
 
     def slot_value(self, expression: str) -> Any:
         """Evaluate an SQL expression on the slot's row in ``pg_replication_slots``. Return None if there is none."""
@@ -199,6 +251,14 @@ class Pipeline:
             return ""
         path = stream or self.stream.path
         return f"{table} differs in {path}\nonly in PostgreSQL: {missing}\nonly in the stream: {extra}"
+
+
+@contextlib.contextmanager
+def open_pipeline(database: Database, node: Server, folder: Path) -> Iterator[Pipeline]:
+    """Yield a pipeline to a node without authentication, over gRPC."""
+    target = f"{LOOPBACK}:{node.ports['grpc']}"
+    with Client(target) as client, contextlib.closing(Pipeline(database, client, target, folder)) as pipeline:
+        yield pipeline
 
 
 def _toml_lines(settings: Mapping[str, Any]) -> list[str]:

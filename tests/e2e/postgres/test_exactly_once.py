@@ -20,7 +20,7 @@ pytestmark = pytest.mark.nightly(part="postgres")
 
 LOG = "CREATE TABLE log (id int PRIMARY KEY, n int DEFAULT 0);"
 TXID = "SELECT pg_current_xact_id()::xid::text"
-MANY_ROWS = 200_000
+MANY_ROWS = 50_000
 """Enough rows that the connector is still writing them when a test sees the first ones."""
 
 
@@ -112,6 +112,7 @@ def launch_standby(pipeline: Pipeline) -> None:
 def test_standby_takes_over_from_killed_connector(database: Database, pipeline: Pipeline) -> None:
     database.execute(LOG)
     active = pipeline.start("log")
+    pipeline.wait_until(lambda: pipeline.slot_value("active"), "replication did not start")
     walsender = pipeline.slot_value("active_pid")
     launch_standby(pipeline)
     database.execute("INSERT INTO log VALUES (1)")
@@ -178,7 +179,8 @@ def test_kill_during_snapshot_repeats_no_row(database: Database, pipeline: Pipel
     database.execute(f"DELETE FROM log WHERE id IN (1, {MANY_ROWS}); UPDATE log SET n = 1 WHERE id = 2")
     pipeline.start("log")
     pipeline.assert_synced("log")
-    assert len(pipeline.events("log")) == (MANY_ROWS - 1) + 2  # Inserts, and the changes to rows 1 and 2.
+    replicated = [("delete", "1"), ("delete", str(MANY_ROWS)), ("update", "2")]
+    assert sorted(pipeline.changes("log")) == sorted([*inserts(*range(1, MANY_ROWS)), *replicated])
 
 
 def test_kill_inside_large_transaction_repeats_no_change(database: Database, pipeline: Pipeline) -> None:

@@ -241,16 +241,12 @@ def invalidate_slot(database: Database, pipeline: Pipeline) -> None:
     """Make the server remove WAL that the slot needs."""
 
     def is_lost() -> bool:
-        database.execute("SELECT pg_reload_conf(), pg_logical_emit_message(false, 'test', ''), pg_switch_wal()")
+        database.execute("SELECT pg_logical_emit_message(false, 'test', ''), pg_switch_wal()")
         database.execute("CHECKPOINT")
         return bool(pipeline.slot_value("wal_status = 'lost'"))
 
-    database.execute("ALTER SYSTEM SET max_slot_wal_keep_size = 0")
-    try:
+    with database.override_server_setting("max_slot_wal_keep_size", "0"):
         wait_until(is_lost, "the slot was not invalidated")
-    finally:
-        database.execute("ALTER SYSTEM RESET max_slot_wal_keep_size")
-        database.execute("SELECT pg_reload_conf()")
 
 
 @pytest.mark.parametrize("immediate", [False, True], ids=["shutdown", "crash"])

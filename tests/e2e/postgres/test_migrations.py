@@ -1,4 +1,4 @@
-"""Migrations, unusual transactions and restores. The stream must equal the tables, or the connector must stop."""
+"""Migrations, unusual transactions and restores. The stream must equal the tables, or a table is suspended."""
 
 import json
 import os
@@ -9,7 +9,6 @@ import pytest
 from tests.e2e.postgres.pipeline import Pipeline
 from tests.e2e.postgres.test_hard_cases import ITEMS, PARTITIONED
 from tests.support.postgres import Database
-from tests.support.server_process import wait_until
 
 pytestmark = pytest.mark.nightly(part="postgres")
 
@@ -58,22 +57,27 @@ def test_migration_during_downtime_is_reconciled(database: Database, pipeline: P
 
 
 @pytest.mark.parametrize(
-    ("statement", "message"),
+    ("table", "statement", "message", "fix"),
     [
-        (f"{REPLACE_KEY} DEFERRABLE", "deferrable"),
-        ("CREATE UNLOGGED TABLE new PARTITION OF parts DEFAULT", "SET LOGGED"),
-        ("ALTER TABLE items RENAME TO renamed", "does not exist"),
+        ("items", f"{REPLACE_KEY} DEFERRABLE", "deferrable", REPLACE_KEY),
+        ("parts", "CREATE UNLOGGED TABLE new PARTITION OF parts DEFAULT", "SET LOGGED", "ALTER TABLE new SET LOGGED"),
+        ("items", "ALTER TABLE items RENAME TO renamed", "does not exist", "ALTER TABLE renamed RENAME TO items"),
     ],
     ids=["deferrable-key", "unlogged-partition", "renamed-table"],
 )
-def test_stops_if_table_can_no_longer_be_synced(
-    database: Database, pipeline: Pipeline, statement: str, message: str
+def test_table_that_can_no_longer_be_synced_is_suspended(
+    database: Database, pipeline: Pipeline, table: str, statement: str, message: str, fix: str
 ) -> None:
-    database.execute(ITEMS + PARTITIONED)
-    connector = pipeline.start("items", "parts")
+    database.execute(ITEMS + PARTITIONED + "CREATE TABLE other (id int PRIMARY KEY)")
+    pipeline.start(table, "other")
     database.execute(statement)
-    wait_until(lambda: not connector.running, "the connector is still running")
-    assert message in connector.stderr
+    pipeline.wait_for_problem(message)
+    database.execute("INSERT INTO other VALUES (1)")
+    pipeline.catch_up(suspended=[table])
+    assert pipeline.changes("other") == [("insert", "1")]
+    database.execute(f"{fix}; UPDATE {table} SET n = 5")
+    pipeline.assert_synced(table)
+    pipeline.wait_until_ready()
 
 
 def test_rolled_back_savepoint_has_no_events(database: Database, pipeline: Pipeline) -> None:
@@ -105,7 +109,7 @@ def test_row_may_exceed_max_append_bytes(database: Database, pipeline: Pipeline)
 
 
 def test_running_connector_repairs_restored_stream(database: Database, pipeline: Pipeline) -> None:
-    """The restored stream knows only the producer epoch of an earlier connector."""
+    """The restored stream ends with a position of an earlier connector."""
     database.execute(ITEMS)
     pipeline.start("items").kill()
     backup = [event for append in pipeline.appends() for event in append]
@@ -114,11 +118,7 @@ def test_running_connector_repairs_restored_stream(database: Database, pipeline:
     os.kill(connector.pid, signal.SIGSTOP)
     pipeline.stream.delete()
     pipeline.stream.create(content_type="application/json")
-    with pipeline.stream.producer("postgres-sync", epoch=1) as producer:
-        producer.append_batch(json.dumps(backup).encode())
+    pipeline.stream.append(json.dumps(backup).encode())
     database.execute("UPDATE items SET n = 2 WHERE id = 1")
     os.kill(connector.pid, signal.SIGCONT)
-    expected = dict(database.execute("SELECT id::text, n FROM items"))
-    pipeline.wait_until(
-        lambda: {key: row["n"] for key, row in pipeline.rows("items").items()} == expected, "the stream is stale"
-    )
+    pipeline.wait_until_synced("items")
