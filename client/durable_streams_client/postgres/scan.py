@@ -58,6 +58,7 @@ class TableScanner:
             "row_security": "off",  # A policy that would hide rows then raises an error.
             "max_parallel_workers_per_gather": "0",
             "enable_seqscan": "off",
+            "enable_presorted_aggregate": "off",  # The search for the last key would reverse the rows of a chunk.
         }
         async with connect(config, settings) as connection:
             codec = await disable_conversion(connection)
