@@ -23,6 +23,9 @@ UNREACHABLE = "postgresql://app:hunter2@127.0.0.1:1/app"
         (["sync", "--dsn", "dbname=a", "--stream", "s", "--table", "a,b"], "--table A --table B"),
         (["sync", "--config", "missing.toml"], "missing.toml: No such file"),
         (["sync", "--tabel", "t"], "unrecognized arguments: --tabel"),
+        (["sync", "--dsn", "dbname=a", "--stream", "org/{id}", "--table", "t"], "belong in a table's stream"),
+        (["setup", "--dsn", "dbname=a", "--stream", "s"], "pass --table"),
+        (["verify", "--dsn", "dbname=a", "--table", "t"], "pass --stream"),
         (["status", "--dsn", "dbname=a"], "pass --stream, --slot or --config"),
     ],
 )
@@ -47,6 +50,7 @@ def test_usage_error_names_the_fix(argv: list[str], message: str, capsys: pytest
         ["sync", "--dsn", "postgresql://app:hunter2%@db/app", "--table", "t", "--stream", "s"],
         ["sync", "--password", "hunter2"],
         ["status", "--dsn", UNREACHABLE, "--stream", "s"],
+        ["setup", "--dsn", UNREACHABLE, "--stream", "s", "--table", "t"],
         ["drop", "--dsn", UNREACHABLE, "--stream", "s", "--yes"],
     ],
 )

@@ -23,6 +23,8 @@ __all__ = ["database", "postgres"]
 
 pytestmark = pytest.mark.nightly(part="postgres")
 
+SYNC_FLAGS = ["--table", "todos", "--stream", "app/db", "--slot", "app"]
+
 
 @pytest.fixture(scope="module")
 def target() -> Iterator[str]:
@@ -39,7 +41,7 @@ def environ(database: Database, target: str) -> dict[str, str]:
 def running_connector(environ: dict[str, str], log: Path, phase: str) -> Iterator[tuple[Process, str]]:
     """Yield a connector that has reached ``phase``, and the URL of its ops listener."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    flags = ["--table", "todos", "--stream", "app/db", "--slot", "app", "--ops", address, "--log-level", "debug"]
+    flags = [*SYNC_FLAGS, "--ops", address, "--log-level", "debug"]
     command = [sys.executable, "-m", "durable_streams_client.cli", "postgres", "sync", *flags]
     process = Process(command, clean_environment() | environ, log.parent, log)
 
@@ -89,6 +91,38 @@ def test_sync_status_and_drop(
     assert (run("drop"), run("status")) == (2, 0)
     assert (run("drop", "--yes"), run("status")) == (0, 3)
     database.execute("UPDATE todos SET id = 2")
+
+
+def test_setup_prints_sql_with_which_a_reading_role_can_sync(
+    database: Database, environ: dict[str, str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    database.execute("CREATE TABLE todos (id int PRIMARY KEY)")
+    assert main(["postgres", "setup", *SYNC_FLAGS, "--role", "cli_reader"], environ) == 0
+    assert database.value("SELECT count(*) FROM pg_publication") == 0
+    database.execute(capsys.readouterr().out)
+    environ[DSN_ENV] = database.server.dsn(database.name, "cli_reader")
+    with running_connector(environ, tmp_path / "log", "streaming") as (_, url):
+        assert httpx.get(f"{url}/readyz").status_code == 200
+
+
+def test_verify_lists_and_repairs_differences(
+    database: Database, environ: dict[str, str], target: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def delete_row() -> None:
+        async with Client(target) as client:
+            await client.stream("app/db").append({"type": "todos", "key": "1", "headers": {"operation": "delete"}})
+
+    verify = ["postgres", "verify", *SYNC_FLAGS]
+    database.execute("CREATE TABLE todos (id int PRIMARY KEY); INSERT INTO todos VALUES (1), (2)")
+    with running_connector(environ, tmp_path / "log", "streaming"):
+        assert main(verify, environ) == 0
+        assert capsys.readouterr().out == "the streams equal the tables\n"
+        asyncio.run(delete_row())
+        assert main([*verify, "-o", "json"], environ) == 1
+        output = capsys.readouterr()
+        assert json.loads(output.out) == [{"type": "todos", "stream": "app/db", "key": "1", "kind": "missing"}]
+        assert "pass --repair" in output.err
+        assert main([*verify, "--repair"], environ) == 0
 
 
 def test_connector_is_live_but_not_ready_while_database_is_unreachable(target: str, tmp_path: Path) -> None:

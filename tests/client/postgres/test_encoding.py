@@ -43,12 +43,9 @@ def test_server_and_sdk_accept_the_events() -> None:
     body = b",".join(data for change in changes for _, data in encode(build_encoder("id"), change))
     list(validate_events(body))
     assert parse_events(b"[%b]" % body) == [
-        Change(operation, "public.t", "1", value, headers={"operation": operation, "txid": "7"})
-        for operation, value in (
-            ("insert", {"id": 1, "a": "x", "b": None}),
-            ("update", {"id": 1, "a": "x", "b": "y"}),
-            ("delete", None),
-        )
+        Change("insert", "public.t", "1", {"id": 1, "a": "x", "b": None}, headers={"operation": "insert", "txid": "7"}),
+        Change("update", "public.t", "1", {"id": 1, "a": "x", "b": "y"}, headers={"operation": "update", "txid": "7"}),
+        Change("delete", "public.t", "1", headers={"operation": "delete", "txid": "7"}),
     ]
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from durable_streams_client.errors import PreflightError, PreflightProblem
 from durable_streams_client.postgres import SyncConfig, TableConfig, preflight
+from durable_streams_client.postgres.catalog import GENERATED_COLUMNS_VERSION
 from durable_streams_client.postgres.connection import connect
 from durable_streams_client.testing.postgres import running_postgres
 from tests.support.postgres import Database
@@ -93,7 +94,6 @@ def test_reports_rejected_login_without_password() -> None:
         (PLAIN, TableConfig("t", ["id", "bdy"]), "has no column 'bdy'"),
         (PLAIN, TableConfig("t", stream="org/{org_id}"), "has no column 'org_id'"),
         (PLAIN, TableConfig("t", ["body"]), "omit a part of its primary key"),
-        (PLAIN, TableConfig("t", ["id", "twice"]), "is generated"),
         (PLAIN, TableConfig("t", where="nope"), 'column "nope" does not exist'),
         (
             PLAIN,
@@ -107,7 +107,7 @@ def test_reports_rejected_login_without_password() -> None:
         (f"{PLAIN} CREATE PUBLICATION other FOR TABLE t (id)", TableConfig("t"), "would reject updates"),
         (f"{PARTITIONED} CREATE PUBLICATION other FOR TABLE part (id)", TableConfig("t"), "would reject updates"),
     ],
-    ids=range(13),
+    ids=range(12),
 )
 def test_rejects_table_that_cannot_be_synced(database: Database, setup: str, table: TableConfig, message: str) -> None:
     with database.connect() as connection:  # A temporary slot lasts as long as its connection.
@@ -135,6 +135,23 @@ def test_maintenance_lock_does_not_fail_the_filter_check(database: Database) -> 
     with database.connect() as connection:
         connection.execute("BEGIN; LOCK t IN SHARE UPDATE EXCLUSIVE MODE")
         assert find_problems(database.dsn, TableConfig("t", where="id > 0")) == []
+
+
+def test_rejects_generated_column_that_postgres_cannot_publish(database: Database) -> None:
+    database.execute(PLAIN)
+    table, message = TableConfig("t", ["id", "twice"]), "is generated"
+    if int(database.value("SHOW server_version_num")) >= GENERATED_COLUMNS_VERSION:
+        assert find_problems(database.dsn, table) == []
+        database.execute("ALTER TABLE t ADD thrice int GENERATED ALWAYS AS (3 * id) VIRTUAL")
+        message = "has the virtual generated column 'thrice'"
+    (problem,) = find_problems(database.dsn, table)
+    assert message in problem.description
+
+
+def test_rejects_server_that_could_count_the_connector_as_synchronous_standby() -> None:
+    with running_postgres(free_ports(1)[0], {"synchronous_standby_names": "ANY 1 (*)"}) as server:
+        (problem,) = find_problems(server.dsn())
+    assert "also matches the connector" in problem.description
 
 
 def test_problem_of_table_that_was_synced_before_is_not_fatal(database: Database) -> None:

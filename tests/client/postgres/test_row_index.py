@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from durable_streams_client.postgres.row_index import RowIndex
+from durable_streams_cluster.common.limits import Limits
 from tests.client.postgres.cluster import Cluster
 
 
@@ -75,10 +76,10 @@ def test_row_that_is_written_during_iteration_is_not_stale(index: RowIndex) -> N
 
 @pytest.mark.loop("virtual")
 async def test_loads_all_pages_and_then_only_new_events(index: RowIndex) -> None:
-    cluster = await Cluster.start()
+    cluster = await Cluster.start(Limits(max_read_bytes=1024))
     await cluster.stream("s").create()
     for key in "123":
-        await cluster.stream("s").append(event(key, text="x" * 600_000))
+        await cluster.stream("s").append(event(key, text="x" * 600))
     await cluster.stream("text").create(content_type="text/plain", body=b"[%b]" % event("9"))
     paths = ["s", "text", "missing"]
     await index.load(cluster.client, paths)

@@ -307,7 +307,7 @@ def test_crashes_and_faults_leave_each_change_once(sizes: list[int], sessions: l
 
     appends = simulate(replicate)
     assert [key for keys in appends for key in keys] == [f"{lsn}.{number}" for lsn, number in changes]
-    for lsn, size in enumerate(sizes, 1):  # An append has room for three changes.
+    for lsn, size in enumerate(sizes, 1):  # At most three changes fit into one append.
         assert (sum(any(key.startswith(f"{lsn}.") for key in keys) for keys in appends) > 1) == (size > 3)
 
 
