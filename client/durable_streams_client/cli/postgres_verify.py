@@ -38,7 +38,7 @@ async def _verify(config: SyncConfig, client: Client, options: argparse.Namespac
     sys.stderr.write("comparing the streams with the tables\n")
     differences = await verify(client, config)
     if differences and options.repair:
-        sys.stderr.write(f"{len(differences)} rows differ; waiting for the connector to repair them\n")
+        sys.stderr.write(f"rows that differ: {len(differences)}; waiting for the connector to repair them\n")
         await repair(client, config, {difference.type for difference in differences})
         differences = await verify(client, config)
     if options.output == "json":
@@ -48,7 +48,7 @@ async def _verify(config: SyncConfig, client: Client, options: argparse.Namespac
     if not differences:
         return common.EXIT_OK
     advice = "the connector's log names the reasons" if options.repair else "pass --repair to correct the streams"
-    return common.report_error(f"{len(differences)} rows differ; {advice}", common.EXIT_FAILED)
+    return common.report_error(f"rows that differ: {len(differences)}; {advice}", common.EXIT_FAILED)
 
 
 def _format(differences: Sequence[RowDifference]) -> str:

@@ -96,9 +96,12 @@ class SyncConfig:
         dsn.parse(self.dsn)
         if not self.path or Route(self.stream).columns:
             raise ValueError("stream must be a stream path, such as app/db; placeholders belong in a table's stream")
-        for table in self.tables:
-            if table.stream and (route := Route(table.stream)).columns and route.matches(self.path):
-                raise ValueError(f"the stream of table {table.name} matches the main stream; use different prefixes")
+        routes = [Route(table.stream) for table in self.tables if table.stream]
+        for path in (self.path, *(route.template for route in routes if not route.columns)):
+            for route in routes:
+                if route.columns and route.matches(path):  # A tenant with that name could read the whole stream.
+                    name = "the main stream" if path == self.path else "the stream"
+                    raise ValueError(f"stream {route.template!r} matches {name} {path!r}; use different prefixes")
         if not self.tables:
             raise ValueError("tables must list at least one table")
         for name, count in Counter(f"{table.schema}.{table.table}" for table in self.tables).items():

@@ -160,10 +160,10 @@ class ControlStream:
         """Add or remove a request for a snapshot."""
         self._set(f"repair/{event_type}", {} if is_requested else None)
 
-    def find_streams(self, event_type: str) -> list[str]:
-        """Return the paths of the writable streams that may contain rows of an event type."""
+    def find_streams(self, event_type: str, *, has_gap: bool = False) -> list[str]:
+        """Return the paths of the streams that may contain rows of an event type: the writable ones, or the others."""
         routes = [Route(template) for template in self.tables[event_type].routes]
-        paths = [path for path, has_gap in self.streams.items() if not has_gap]
+        paths = [path for path, stream_has_gap in self.streams.items() if stream_has_gap == has_gap]
         return [path for path in paths if any(route.matches(path) for route in routes)]
 
     async def save(self) -> None:

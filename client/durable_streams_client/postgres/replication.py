@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from psycopg import sql
 
 from durable_streams_client.client import Client
+from durable_streams_client.errors import PermissionDeniedError
 from durable_streams_client.postgres.batching import RowChange, TransactionBuffer
 from durable_streams_client.postgres.catalog import Table
 from durable_streams_client.postgres.config import SyncConfig
@@ -252,7 +253,10 @@ class Replicator:
             self._inexact_types.add(event_type)  # A snapshot in progress may have read rows that are now gone.
         await self._writer.drain()
         with contextlib.closing(RowIndex(event_type)) as index:
-            await index.load(self._client, self._control.find_streams(event_type))
+            try:
+                await index.load(self._client, self._control.find_streams(event_type))
+            except PermissionDeniedError:
+                self._inexact_types.add(event_type)  # The snapshot reports the problem.
             for path, changes in self._transaction:
                 for change in changes:
                     index.apply(path, change.data)

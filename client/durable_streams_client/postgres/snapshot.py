@@ -169,8 +169,13 @@ class Snapshotter:
                 extra={"fields": {"type": event_type, "compaction_requested": self._config.compact}},
             )
             self._check_generation()
-        state = replace(control.tables[event_type], needs_snapshot=False, needs_compaction=False)
-        control.set_table(event_type, replace(state, routes=(table.template,)) if table else None)
+        state = replace(control.tables[event_type], needs_snapshot=False)
+        if control.find_streams(event_type, has_gap=True):
+            control.set_table(event_type, state)  # The snapshot that repairs a suspended stream needs the old routes.
+        elif table is not None:
+            control.set_table(event_type, replace(state, routes=(table.template,), needs_compaction=False))
+        else:
+            control.set_table(event_type, None)
         await control.save()
         self._status.snapshots += 1
         log.info("snapshot complete", extra={"fields": {"type": event_type, "rows": self._status.snapshot_rows}})

@@ -50,6 +50,7 @@ def test_rejects_invalid_table(settings: dict[str, Any], message: str) -> None:
         ({"stream": "org/{id}"}, "placeholders belong in a table's stream"),
         ({"stream": "app/db/-/sync"}, "invalid segment '-'"),
         ({"tables": [TableConfig("a", stream="app/{name}")]}, "matches the main stream"),
+        ({"tables": [TableConfig("a", stream="org/{id}"), TableConfig("b", stream="org/admin")]}, "matches the stream"),
     ],
 )
 def test_rejects_invalid_config(overrides: dict[str, Any], message: str) -> None:

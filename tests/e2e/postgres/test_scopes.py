@@ -65,3 +65,21 @@ def test_reports_previous_route_that_the_token_does_not_cover(secured: Pipeline)
     secured.launch(environment=grant("org/", "team/"))
     secured.assert_synced("todos", stream="team/a")
     assert not secured.rows("todos", "org/a")
+
+
+def test_suspended_stream_loses_rows_of_previous_route_when_it_recovers(secured: Pipeline) -> None:
+    secured.configure({"name": "public.todos", "stream": "org/{org}"})
+    connector = secured.launch(environment=grant("org/"))
+    secured.catch_up()
+    connector.kill()
+    connector = secured.launch(environment=grant())
+    secured.database.execute("UPDATE todos SET note = 'changed'")
+    secured.catch_up()
+    assert "the stream does not accept changes" in connector.stderr
+    connector.kill()
+    secured.configure({"name": "public.todos", "stream": "team/{org}"})
+    connector = secured.launch(environment=grant("team/"))
+    secured.assert_synced("todos", stream="team/a")
+    connector.kill()
+    secured.launch(environment=grant("org/", "team/"))
+    secured.wait_until(lambda: not secured.rows("todos", "org/a"), "the previous stream still has the row")
