@@ -17,7 +17,7 @@ from durable_streams_client.errors import PermissionDeniedError
 from durable_streams_client.postgres.batching import RowChange
 from durable_streams_client.postgres.catalog import Table
 from durable_streams_client.postgres.config import SyncConfig
-from durable_streams_client.postgres.connection import Connection
+from durable_streams_client.postgres.connection import Connection, connect
 from durable_streams_client.postgres.control import ControlStream
 from durable_streams_client.postgres.encoding import RowEncoder, encode_delete, encode_write
 from durable_streams_client.postgres.pgoutput import Values
@@ -94,11 +94,16 @@ class Snapshotter:
 
     async def _snapshot(self, event_type: str) -> None:
         await self._tables.refresh()
-        await self._replicator.catch_up()
         self._type, self._generation = event_type, self._tables.generations[event_type]
         table = self._tables.ready.get(event_type)
         if (table.version if table else None) != self._control.tables[event_type].version:
             raise _PostponedError
+        if table is not None:
+            # A row that was written before a type changed is replicated in the old form. It must not count as recent.
+            async with connect(self._config, {}) as connection:
+                await _wait_for_writers(connection, table)
+        await self._replicator.catch_up()
+        self._check_generation()
         log.info("starting a snapshot", extra={"fields": {"type": event_type}})
         with contextlib.closing(RowIndex(event_type)) as index, self._replicator.record_changes(index):
             await self._writer.drain()
