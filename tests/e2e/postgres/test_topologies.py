@@ -2,16 +2,21 @@
 
 import contextlib
 import secrets
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from durable_streams_client import tokens
+from durable_streams_client.errors import PermissionDeniedError
 from durable_streams_client.sync import Client
 from tests.e2e.postgres.pipeline import Pipeline
 from tests.support.gateway_process import GatewayServer
 from tests.support.postgres import Database
 from tests.support.server_process import LOOPBACK, running, running_server
+
+KEY = secrets.token_hex(32)
+NIGHTLY = pytest.mark.nightly(part="postgres")
 
 
 def check_resume_and_truncate(database: Database, pipeline: Pipeline) -> None:
@@ -33,22 +38,55 @@ def test_syncs_over_grpc(database: Database, pipeline: Pipeline) -> None:
     check_resume_and_truncate(database, pipeline)
 
 
-@pytest.mark.nightly(part="postgres")
-@pytest.mark.parametrize("route", ["grpc", "http", "gateway"])
-def test_syncs_with_token_for_one_validated_stream(database: Database, tmp_path: Path, route: str) -> None:
-    key, auth_file, config_file = secrets.token_hex(32), tmp_path / "auth.toml", tmp_path / "node.toml"
-    auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n')
-    config_file.write_text('[prefixes."postgres/"]\nvalidate-state-events = "on"\n')
-    path, auth = f"postgres/{database.name}", ["--auth-file", str(auth_file)]
-    token = tokens.mint(key, read=path, append=path, create=path)
+@contextlib.contextmanager
+def open_authenticated_pipeline(database: Database, folder: Path, route: str) -> Iterator[tuple[Pipeline, str]]:
+    """Yield a pipeline whose token has only the documented scopes, and its target. The node validates all events."""
+    auth_file, config_file = folder / "auth.toml", folder / "node.toml"
+    auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
+    config_file.write_text(
+        "".join(f'[prefixes."{name}/"]\nvalidate-state-events = "on"\n' for name in ("postgres", "org"))
+    )
+    paths, auth = [f"postgres/{database.name}", f"postgres/{database.name}/", "org/"], ["--auth-file", str(auth_file)]
+    token = tokens.mint(KEY, read=paths, append=paths, create=paths)
     with contextlib.ExitStack() as stack:
         node = stack.enter_context(running_server(*auth, "--config", str(config_file)))
         grpc_target = f"{LOOPBACK}:{node.ports['grpc']}"
         target = grpc_target if route == "grpc" else node.url
         if route == "gateway":
-            target = stack.enter_context(running(GatewayServer(tmp_path / "gateway", [grpc_target], auth))).url
+            target = stack.enter_context(running(GatewayServer(folder / "gateway", [grpc_target], auth))).url
         client = stack.enter_context(Client(grpc_target, token=token))
-        pipeline = stack.enter_context(
-            contextlib.closing(Pipeline(database, client, target, tmp_path, "--token", token))
-        )
+        with contextlib.closing(Pipeline(database, client, target, folder, "--token", token)) as pipeline:
+            yield pipeline, target
+
+
+@NIGHTLY
+@pytest.mark.parametrize("route", ["grpc", "http", "gateway"])
+def test_syncs_with_token_to_validated_stream(database: Database, tmp_path: Path, route: str) -> None:
+    with open_authenticated_pipeline(database, tmp_path, route) as (pipeline, _):
         check_resume_and_truncate(database, pipeline)
+
+
+@pytest.mark.parametrize(
+    "route",
+    [
+        pytest.param("grpc", marks=NIGHTLY),
+        pytest.param("http", marks=pytest.mark.integration),
+        pytest.param("gateway", marks=NIGHTLY),
+    ],
+)
+def test_tenant_token_reads_only_its_rows(database: Database, tmp_path: Path, route: str) -> None:
+    """The application has created the stream of one tenant, whose name needs escaping in a URL."""
+    database.execute("CREATE TABLE todos (id int PRIMARY KEY, org text); INSERT INTO todos VALUES (1, 'a'), (2, 'a')")
+    other = "org/a%2Fb ?é/db"
+    with open_authenticated_pipeline(database, tmp_path, route) as (pipeline, target):
+        pipeline.client.stream(other, content_type="application/json").create()
+        pipeline.start({"name": "todos", "stream": "org/{org}/db"}, compact=True)
+        database.execute("UPDATE todos SET org = 'a%2Fb ?é' WHERE id = 2")
+        pipeline.assert_synced("todos", "SELECT * FROM todos WHERE id = 2", other)
+        with Client(target, token=tokens.mint(KEY, read="org/a/")) as client:
+            events = [each for each in client.stream("org/a/db").read_all().json() if each["type"] == "todos"]
+            changes = [(event["headers"]["operation"], event["key"]) for event in events]
+            assert changes == [("insert", "1"), ("insert", "2"), ("delete", "2")]
+            for path in (other, pipeline.stream.path, f"{pipeline.stream.path}/-/sync"):
+                with pytest.raises(PermissionDeniedError):
+                    client.stream(path).read()
