@@ -150,9 +150,9 @@ nightly-console: node $(VENV)/.nightly ## The web console in Chromium, against t
 nightly-model: dev .cache/model/.installed ## The AI helpers, the proxy and stop against llama.cpp with a small model; needs micromamba
 	$(NIGHTLY)
 
-nightly-postgres: dev ## Postgres Sync against a real PostgreSQL: hard cases, and faults during pgbench
-	@$(REQUIRE) $(POSTGRES)
-	$(NIGHTLY)
+nightly-postgres: dev ## Postgres Sync against PostgreSQL 15 and 18: hard cases, tenants, and faults during pgbench; needs micromamba
+	sh tests/e2e/postgres/with_postgres.sh 15 $(NIGHTLY) -n 2
+	sh tests/e2e/postgres/with_postgres.sh 18 $(NIGHTLY) -n 2
 
 nightly-bucket: node .cache/seaweedfs/.installed ## The cold tier against SeaweedFS: capacity, the official suite, faults and copies; needs micromamba
 	$(NIGHTLY)
@@ -270,7 +270,7 @@ bench-catch-up: dev ## Measure a follower that catches up on 2 GB during 1,000 a
 bench-backup: dev ## Measure a 20 GB backup during 1,000 appends/s (ARGS="--megabytes 500")
 	$(BIN)/python -m benchmarks.scenarios.backup $(ARGS)
 
-bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and memory; under two minutes (ARGS=--help)
+bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and memory; ARGS="--scenario tenants" for 10,000 tenants
 	@$(REQUIRE) $(POSTGRES)
 	$(BIN)/python -m benchmarks.scenarios.postgres $(ARGS)
 
