@@ -182,9 +182,9 @@ def parse_options() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--scenario", choices=SCENARIOS, default="single", help="(default %(default)s)")
-    parser.add_argument("--changes", type=int, default=200_000, help="size of each backlog (default %(default)s)")
     single = parser.add_argument_group("single scenario")
     single.add_argument("--snapshot-rows", type=int, default=500_000, help="size of the table (default %(default)s)")
+    single.add_argument("--changes", type=int, default=200_000, help="size of each backlog (default %(default)s)")
     single.add_argument("--commits", type=int, default=500, help="number of latency samples (default %(default)s)")
     single.add_argument(
         "--transaction-rows", type=int, default=1_000_000, help="size of the large transaction (default %(default)s)"
@@ -193,6 +193,7 @@ def parse_options() -> argparse.Namespace:
     tenants.add_argument("--tenants", type=int, default=10_000, help="number of streams (default %(default)s)")
     tenants.add_argument("--rate", type=int, default=5_000, help="paced changes per second (default %(default)s)")
     tenants.add_argument("--seconds", type=float, default=30, help="duration of a paced load (default %(default)s)")
+    tenants.add_argument("--backlog", type=int, default=100_000, help="size of the backlog (default %(default)s)")
     tenants.add_argument("--nodes", type=int, default=1, help="members of each shard (default %(default)s)")
     options = parser.parse_args()
     if options.tenants < postgres_tenants.READERS:

@@ -212,7 +212,7 @@ def run(options: argparse.Namespace, folder: Path) -> Iterator[Result]:
             with testbed.running_readers(targets):
                 yield from testbed.measure_light_load()
                 yield from testbed.measure_paced_load(options.rate, options.seconds)
-                yield from testbed.measure_backlog(options.changes)
+                yield from testbed.measure_backlog(options.backlog)
                 yield from testbed.measure_restart(100, 3, is_sampled=True)
                 yield from testbed.measure_restart(options.rate, options.seconds)
                 yield from testbed.measure_memory()
