@@ -172,6 +172,13 @@ def build_query(database: Database, table: str) -> str:
     return f"SELECT {columns} FROM {table}"
 
 
+def wait_until_equal(pipeline: Pipeline, table: str, query: str, path: str) -> None:
+    """Wait until a stream has the rows of a query. The connector may not have found the last migration yet."""
+    wait_until(
+        lambda: not pipeline.find_difference(table, query, path), lambda: pipeline.find_difference(table, query, path)
+    )
+
+
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[Mapping[str, Server]]:
     with three_node_cluster(tmp_path) as started:
@@ -203,15 +210,10 @@ def test_faults_and_migrations_harm_neither_the_application_nor_the_tenant_strea
     assert not workload.failures
     assert workload.completed["migrations"] > 0
 
-    # The connector finds a migration by polling, or at the next change of the table.
     paths = [ROUTE.format(org_id=tenant) for tenant in range(TENANTS)]
     for table in TABLES:
         for tenant, path in enumerate(paths):
-            query = f"{build_query(database, table)} WHERE org_id = {tenant}"
-            pipeline.wait_until(
-                lambda table=table, query=query, path=path: not pipeline.find_difference(table, query, path),
-                f"{table} differs in {path}",
-            )
+            wait_until_equal(pipeline, table, f"{build_query(database, table)} WHERE org_id = {tenant}", path)
     pipeline.catch_up()
     verification = pipeline.verify()
     assert verification.returncode == 0, verification.stdout + verification.stderr
