@@ -51,7 +51,13 @@ SELECT m.oid::bigint, format('%%I.%%I', ms.nspname, m.relname) AS name, m.relfil
     m.relpersistence = 'p' AS is_logged, m.relreplident = 'f' OR m.relkind = 'f' AS has_full_identity,
     ARRAY(SELECT DISTINCT quote_ident(pubname) FROM pg_publication_rel JOIN pg_publication other ON other.oid = prpubid
         WHERE prattrs IS NOT NULL AND (pubupdate OR pubdelete) AND pubname <> %(publication)s
-        AND (prrelid = m.oid OR m.oid = c.oid AND prrelid = ANY(ancestors.oids))) AS column_list_publications
+        AND (prrelid = m.oid OR m.oid = c.oid AND prrelid = ANY(ancestors.oids))) AS column_list_publications,
+    ARRAY(SELECT quote_ident(o.pubname) FROM pg_publication o
+        WHERE to_json(o) ->> 'pubgencols' = 'n' AND (o.pubupdate OR o.pubdelete) AND o.pubname <> %(publication)s
+        AND (o.puballtables OR o.oid IN (
+            SELECT prpubid FROM pg_publication_rel WHERE prrelid = m.oid OR prrelid = ANY(ancestors.oids)
+            UNION SELECT pnpubid FROM pg_publication_namespace WHERE pnnspid = m.relnamespace
+        ))) AS publications_without_generated_columns
 FROM members JOIN pg_class m USING (oid) JOIN pg_namespace ms ON ms.oid = m.relnamespace ORDER BY m.oid <> c.oid, m.oid
 """
 _QUERY = f"""
@@ -68,11 +74,12 @@ LEFT JOIN LATERAL (
             JOIN pg_opclass o ON o.oid = ANY(indclass) WHERE indexrelid = conindid) AS operator_schemas,
         ARRAY(SELECT to_json(a) FROM ({_ATTRIBUTES}) a) AS attributes,
         ARRAY(SELECT to_json(m) FROM ({_MEMBERS}) m) AS members,
-        coalesce(puballtables OR EXISTS (
-            SELECT FROM pg_publication_namespace WHERE pnpubid = p.oid AND pnnspid = s.oid
-        ), false) AS is_published_with_schema,
+        is_published_with_schema, relispartition AND (includes_schemas OR EXISTS (
+            SELECT FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = ANY(ancestors.oids)
+        )) AS has_published_ancestor,
         r.oid IS NOT NULL AS is_listed, r.prattrs IS NOT NULL AS has_column_list, r.prqual IS NOT NULL AS has_filter,
-        concat_ws('/', p.oid, p.xmin, r.oid) AS publication_version
+        -- A table that is not listed can be unlogged or a partition for a while, and its changes are then not sent.
+        concat_ws('/', p.oid, p.xmin, r.oid, CASE WHEN includes_schemas THEN c.xmin END) AS publication_version
     FROM pg_namespace s JOIN pg_class c ON relnamespace = s.oid AND relname = wanted.name::name
     LEFT JOIN pg_constraint pk ON conrelid = c.oid AND contype = 'p'
     LEFT JOIN pg_publication p ON pubname = %(publication)s
@@ -84,6 +91,11 @@ LEFT JOIN LATERAL (
         )
         SELECT ARRAY(SELECT oid FROM parents WHERE oid <> c.oid) AS oids
     ) ancestors
+    CROSS JOIN LATERAL (
+        SELECT (puballtables OR bool_or(pnnspid = s.oid)) IS TRUE AS is_published_with_schema,
+            (puballtables OR count(*) > 0) IS TRUE AS includes_schemas
+        FROM pg_publication_namespace WHERE pnpubid = p.oid
+    ) schemas
     WHERE nspname = wanted.schema::name
 ) t ON true
 ORDER BY wanted.n
@@ -121,6 +133,7 @@ class Member(msgspec.Struct, frozen=True):
     is_logged: bool
     has_full_identity: bool
     column_list_publications: tuple[str, ...]
+    publications_without_generated_columns: tuple[str, ...]
 
     @property
     def version(self) -> str:
@@ -135,7 +148,6 @@ class TableVersion(msgspec.Struct, frozen=True):
         definition: A hash of the configuration, the synced columns, their types and the publication.
         filenode: The table's file, which changes when PostgreSQL rewrites or truncates the table.
         column_xmins: The transactions that last altered the columns.
-        labels: The versions of the enum labels.
         partitions: The versions of the partitions.
         selection: The synced columns, the filter and the route.
     """
@@ -143,7 +155,6 @@ class TableVersion(msgspec.Struct, frozen=True):
     definition: str
     filenode: int
     column_xmins: frozenset[str]
-    labels: frozenset[str]
     partitions: frozenset[str]
     selection: frozenset[str]
 
@@ -151,8 +162,7 @@ class TableVersion(msgspec.Struct, frozen=True):
         """Return whether replication alone has kept the rows right since ``old``, if new partitions were empty."""
         # ALTER COLUMN TYPE ... USING changes both. VACUUM FULL changes only the file, and SET DEFAULT only the column.
         is_converted = self.filenode != old.filenode and self.column_xmins != old.column_xmins
-        has_all_parts = old.labels <= self.labels and old.partitions <= self.partitions
-        return self.definition == old.definition and has_all_parts and not is_converted
+        return self.definition == old.definition and old.partitions <= self.partitions and not is_converted
 
 
 class Table(msgspec.Struct, frozen=True):
@@ -163,6 +173,7 @@ class Table(msgspec.Struct, frozen=True):
         operator_schemas: The schemas that contain the comparison operators of the primary key.
         members: The table itself, followed by its partitions.
         is_published_with_schema: Whether the publication includes the whole schema or database, and so all rows.
+        has_published_ancestor: Whether the table is a partition whose changes may be published under another table.
         is_listed: Whether the publication lists the table itself.
     """
 
@@ -185,6 +196,7 @@ class Table(msgspec.Struct, frozen=True):
     attributes: tuple[Attribute, ...]
     members: tuple[Member, ...]
     is_published_with_schema: bool
+    has_published_ancestor: bool
     is_listed: bool
     has_column_list: bool
     has_filter: bool
@@ -218,14 +230,15 @@ class Table(msgspec.Struct, frozen=True):
         needed = [each for each in self.published_attributes if self.needs(each.name)]
         selection = {f"column {each.name}" for each in needed if config.columns is None or each.name in config.columns}
         selection |= {f"where {config.where}", f"stream {self.template}"}
-        columns = [(each.number, each.name, each.type_oid, each.fields) for each in needed]
+        if config.where:  # While the publication was different, it may have sent rows that the filter excludes.
+            selection.add(f"publication {self.publication_version}")
+        columns = [(each.number, each.name, each.type_oid, each.fields, sorted(each.labels)) for each in needed]
         key = (self.key_oid, self.key)
         definition = (sorted(selection), config.json_as_text, self.oid, key, columns, self.publication_version)
         return TableVersion(
             hashlib.sha256(msgspec.json.encode(definition)).hexdigest()[:16],
             self.members[0].filenode,
             frozenset(f"{each.number}/{each.xmin}" for each in self.attributes),
-            frozenset().union(*(each.labels for each in needed)),
             frozenset(member.version for member in self.members[1:]),
             frozenset(selection),
         )

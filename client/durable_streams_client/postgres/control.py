@@ -53,12 +53,14 @@ class TableState(msgspec.Struct, frozen=True):
         routes: The templates of the streams that may contain rows of this type.
         needs_snapshot: Whether the streams may differ from the table in a way that replication does not repair.
         needs_compaction: Whether the history of the streams may contain columns or rows that are now excluded.
+        partitions_lsn: The WAL position at which the newest partitions were found empty.
     """
 
     version: TableVersion | None
     routes: tuple[str, ...]
     needs_snapshot: bool = True
     needs_compaction: bool = False
+    partitions_lsn: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,7 +114,7 @@ async def check_tables(
             parents = [names[oid] for oid in table.ancestors if oid in names]
             own += (Problem(f"{table.name} is a partition of {p}", "list only one of the two tables") for p in parents)
             own += _check_access(table, session.role) if checks_access else ()
-            own += [*_check_columns(table), *_check_identity(table)]
+            own += [*_check_columns(table), *check_identity(table)]
             if config.where and not own:
                 own += await _check_filter(connection, table)
     return problems
@@ -276,7 +276,7 @@ def _check_columns(table: Table) -> Iterator[Problem]:
             yield Problem(f"the columns of {table.name} omit a part of its primary key", f"add {column!r} to columns")
 
 
-def _check_identity(table: Table) -> Iterator[Problem]:
+def check_identity(table: Table) -> Iterator[Problem]:
     """Find what is incompatible with logical replication and ``REPLICA IDENTITY FULL``, which the connector sets."""
     consequence = "with REPLICA IDENTITY FULL, which the connector needs, PostgreSQL would reject updates to it"
     for member in table.members:
@@ -288,6 +288,12 @@ def _check_identity(table: Table) -> Iterator[Problem]:
                 f"if its subscribers accept all columns: BEGIN; ALTER PUBLICATION {publication} DROP TABLE "
                 f"{member.name}; ALTER PUBLICATION {publication} ADD TABLE {member.name}; COMMIT;",
             )
+        if any(attribute.generated for attribute in table.attributes):
+            for publication in member.publications_without_generated_columns:
+                yield Problem(
+                    f"publication {publication} omits the generated columns of {member.name}; {consequence}",
+                    f"ALTER PUBLICATION {publication} SET (publish_generated_columns = stored);",
+                )
     for column in find_virtual_columns(table):
         yield Problem(
             f"{table.name} has the virtual generated column {column!r}; {consequence}",

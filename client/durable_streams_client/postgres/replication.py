@@ -36,7 +36,7 @@ from durable_streams_client.postgres.row_index import RowIndex
 from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus, get_unix_time_s
 from durable_streams_client.postgres.tables import TableTracker
-from durable_streams_client.postgres.tasks import race
+from durable_streams_client.postgres.tasks import SessionInterruptedError, race
 from durable_streams_client.postgres.writer import StreamWriter
 
 # The messages are specified in the chapter "Streaming Replication Protocol" of the PostgreSQL manual.
@@ -46,6 +46,8 @@ _unpack_keepalive = struct.Struct("!xQ8x?").unpack
 _pack_status = struct.Struct("!cQQQq?").pack
 _POSTGRES_EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 
+_OUTAGES = ("08", "40", "53", "55", "57", "58")
+"""The classes of SQLSTATE codes that describe the state of the server, and not the change that it is decoding."""
 _ACKNOWLEDGE_INTERVAL_S = 0.1
 _CATCH_UP_POLL_INTERVAL_S = 0.005
 _MAX_START_DELAY_S = 1.0
@@ -114,6 +116,10 @@ class Replicator:
             self._channel = channel
             try:
                 await race(self._receive(channel, codec), self._send_heartbeats(), self._acknowledge_continuously())
+            except psycopg.Error as error:
+                if "output plugin" in (error.diag.context or "") and not (error.sqlstate or "").startswith(_OUTAGES):
+                    await self._abandon_slot(error)
+                raise
             finally:
                 self._channel = None
                 self._transaction.clear()
@@ -157,6 +163,16 @@ class Replicator:
         lsn = self._control.checkpoint.lsn
         await self._control.save()
         self._send_status(flushed_lsn=lsn)
+
+    async def _abandon_slot(self, error: psycopg.Error) -> None:
+        """Make the next session replace the slot, which would fail on the same change forever, such as in a filter."""
+        assert self._control.checkpoint is not None
+        self._control.set_checkpoint(replace(self._control.checkpoint, source=""))
+        await self._control.save()
+        raise SessionInterruptedError(
+            f"PostgreSQL cannot decode a change, so a snapshot replaces the changes in the slot; check that the row "
+            f"filters cannot fail on any value: {error.diag.message_primary}"
+        ) from None
 
     async def _acknowledge_continuously(self) -> None:
         while True:
@@ -224,7 +240,9 @@ class Replicator:
         # before the next poll of the catalog, and then only a snapshot deletes its rows.
         if self._last_table is None and root is not None and root.kind == "p":
             is_known = any(member.oid == relation.oid for member in root.members)
-            if not (is_known and relation.has_full_identity):
+            # A partition that was found empty after this change has been truncated, which is not published.
+            may_be_truncated = self._commit_lsn < self._control.tables[root.config.event_type].partitions_lsn
+            if may_be_truncated or not (is_known and relation.has_full_identity):
                 self._inexact_types.add(root.config.event_type)
 
     async def _build_decoder(self, table: Table) -> _Decoder:

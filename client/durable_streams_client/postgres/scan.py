@@ -4,7 +4,8 @@ import asyncio
 import base64
 import contextlib
 import json
-from collections.abc import AsyncIterator
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import psycopg
@@ -22,6 +23,7 @@ _FIRST_CHUNK_ROWS, _MAX_CHUNK_ROWS = 250, 4_000
 _TARGET_CHUNK_BYTES = 2 * 1024 * 1024
 _RETRY_DELAY_S = 0.2
 _MAX_ATTEMPTS = 20
+_ROW_ERRORS = (psycopg.DataError, psycopg.errors.ProgramLimitExceeded)
 
 # A statement that returned the rows would keep its lock for as long as a paused connector does not read them. This one
 # stores them in a session variable. Base64 keeps PostgreSQL from rejecting text that it cannot convert to UTF-8. The
@@ -71,31 +73,41 @@ class TableScanner:
         cursor = await self.connection.execute(query, ([member.oid for member in self._table.members],))
         return int((await cursor.fetchall())[0][0] or 0)
 
-    async def iter_chunks(self) -> AsyncIterator[list[Values]]:
+    async def iter_chunks(self, on_unreadable: Callable[[str, str], None]) -> AsyncIterator[list[Values]]:
         """Yield the rows that pass the filter, with the values of ``Table.columns``.
+
+        A row on which the filter fails, or which cannot be read within the statement timeout, is omitted. Its key and
+        the reason are passed to ``on_unreadable``.
 
         Raises:
             psycopg.errors.LockNotAvailable: Another session has kept the table locked for several seconds.
-            psycopg.errors.QueryCanceled: Even a single row cannot be read within the statement timeout.
+            psycopg.errors.QueryCanceled: Even the key of a row cannot be read within the statement timeout.
         """
         last_key: list[str] | None = None
-        limit, failures = _FIRST_CHUNK_ROWS, 0
+        limit, failures = _FIRST_CHUNK_ROWS, Counter[type]()
         while True:
             try:
-                size, (count, key, rows) = await self._read_chunk(last_key, limit)
-            except (psycopg.errors.LockNotAvailable, psycopg.errors.QueryCanceled):
-                limit, failures = max(1, limit // 2), failures + 1
-                if failures == _MAX_ATTEMPTS:
+                size, (count, key, rows) = await self._read_chunk(last_key, limit, self._table.condition)
+            except (*_ROW_ERRORS, psycopg.errors.LockNotAvailable, psycopg.errors.QueryCanceled) as error:
+                is_row_error = isinstance(error, _ROW_ERRORS)
+                failures[type(error)] += 1
+                if limit > 1 or (not is_row_error and failures[type(error)] < _MAX_ATTEMPTS):
+                    limit = max(1, limit // 2)
+                    await asyncio.sleep(0 if is_row_error else _RETRY_DELAY_S)
+                    continue
+                if isinstance(error, psycopg.errors.LockNotAvailable):
                     raise
-                await asyncio.sleep(_RETRY_DELAY_S)
-                continue
+                size, (count, key, rows) = await self._read_chunk(last_key, limit, sql.SQL("false"))
+                if count:
+                    on_unreadable(ascii(", ".join(key))[1:-1], f"cannot read it: {error.diag.message_primary}")
             yield rows or []
             if count < limit:
                 return
-            last_key, failures = key, 0
+            last_key = key
+            failures.clear()
             limit = max(1, min(_MAX_CHUNK_ROWS, 2 * limit, limit * _TARGET_CHUNK_BYTES // size))
 
-    async def _read_chunk(self, last_key: list[str] | None, limit: int) -> tuple[int, Any]:
+    async def _read_chunk(self, last_key: list[str] | None, limit: int, condition: sql.Composable) -> tuple[int, Any]:
         table, join = self._table, sql.SQL(", ").join
         key = [sql.Identifier(name) for name in table.key]
         start: sql.Composable = sql.SQL("true")
@@ -107,7 +119,7 @@ class TableScanner:
             key_texts=join(map(_select_text, table.key)),
             descending_key=join(name + sql.SQL(" DESC") for name in key),
             texts=join(_select_text(column.name) for column in table.columns),
-            filter=table.condition,
+            filter=condition,
             target=table.target,
             start=start,
             key=join(key),

@@ -9,6 +9,7 @@ from durable_streams_client.postgres.catalog import read_tables
 from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.connection import Connection, connect
 from durable_streams_client.postgres.publication import Publication
+from durable_streams_client.postgres.type_mapping import SESSION_SETTINGS
 
 _ROLE = """
 SELECT name, rolsuper OR rolreplication FROM (SELECT coalesce(%s, current_user) AS name) wanted
@@ -38,6 +39,8 @@ async def _plan(connection: Connection, config: SyncConfig, role: str | None) ->
     tables = [table for _, table in found if table]
     ((name, can_replicate),) = await (await connection.execute(_ROLE, (role,))).fetchall()
     grantee, statements = sql.Identifier(name), []
+    if any(table.config.where for table in tables):  # These settings determine the constants of a filter.
+        statements += (sql.SQL("SET {} = {}").format(sql.SQL(key), value) for key, value in SESSION_SETTINGS.items())
     if not can_replicate:
         text = "CREATE ROLE {} LOGIN REPLICATION" if can_replicate is None else "ALTER ROLE {} REPLICATION"
         statements.append(sql.SQL(text).format(grantee))

@@ -8,6 +8,7 @@ that of Andreakis and Papapanagiotou, "DBLog: A Watermark Based Change-Data-Capt
 import asyncio
 import contextlib
 import logging
+from functools import partial
 
 import psycopg
 from msgspec.structs import replace
@@ -86,10 +87,8 @@ class Snapshotter:
             problem = str(error) or None
         except PermissionDeniedError as error:
             problem = f"cannot read a stream that may have rows of the table: {error}"
-        except psycopg.Error as error:
-            if error.sqlstate is None:  # The connection has failed.
-                raise
-            problem = f"cannot read the table: {error.diag.message_primary}"
+        except psycopg.Error as error:  # If the control connection has failed too, its own task ends the session.
+            problem = f"cannot read the table: {error.diag.message_primary or error}"
         status.report(f"snapshot of {event_type}", problem)
 
     async def _snapshot(self, event_type: str) -> None:
@@ -121,7 +120,7 @@ class Snapshotter:
         async with TableScanner.open(self._config, table) as scanner:
             await _wait_for_writers(scanner.connection, table)
             self._status.snapshot_estimated_rows = await scanner.estimate_rows()
-            async for rows in scanner.iter_chunks():
+            async for rows in scanner.iter_chunks(partial(self._status.report_skipped_row, self._type)):
                 # Without this, readers could see a row before the replicated changes that lead up to it.
                 await self._replicator.catch_up()
                 await self._writer.wait_for_space(_MAX_QUEUED_BYTES)

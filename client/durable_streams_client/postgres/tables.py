@@ -15,11 +15,20 @@ from durable_streams_client.postgres.catalog import Table, read_tables
 from durable_streams_client.postgres.config import SyncConfig, TableConfig
 from durable_streams_client.postgres.connection import Connection
 from durable_streams_client.postgres.control import ControlStream, TableState
+from durable_streams_client.postgres.position import parse_lsn
 from durable_streams_client.postgres.publication import Publication
 from durable_streams_client.postgres.routing import Route
 from durable_streams_client.postgres.status import SyncStatus
 from durable_streams_client.postgres.tasks import SessionInterruptedError
 
+_EMPTY_LSN = """
+SELECT pg_current_wal_insert_lsn()::text FROM unnest(%s::oid[]) oid
+HAVING bool_and(pg_relation_size(oid) IS NOT DISTINCT FROM 0)
+"""
+_HIDDEN_BY_ANCESTOR = Problem(
+    "the table is a partition, and the publication sends its changes under the partitioned table",
+    "sync the partitioned table instead, or let the publication list only the synced tables",
+)
 _LOCKED = Problem(
     "another session holds a lock on the table, so the connector cannot prepare it yet",
     "wait; the connector tries again every second",
@@ -67,6 +76,9 @@ class TableTracker:
         for event_type in [*control.repairs]:
             self.invalidate(event_type, "a repair was requested")
             control.set_repair(event_type, is_requested=False)
+        await self._correct_publication(
+            [table for _, table in await read_tables(self._connection, self._config) if table]
+        )
         await self.refresh(is_first=True)
 
     def invalidate(self, event_type: str, reason: str) -> None:
@@ -113,7 +125,7 @@ class TableTracker:
         state = await self._publication.read_state(tables)
         if state.oid != self.publication_oid:
             raise SessionInterruptedError("the publication was dropped")
-        for name in state.extra_tables:  # Their changes are ignored, so a failure is harmless.
+        for name in state.extra_tables:  # If this fails, their changes are ignored.
             with contextlib.suppress(psycopg.errors.LockNotAvailable):
                 await self._publication.execute([self._publication.plan_removal(name)])
         return not state.has_options, await self._publication.execute([*self._publication.plan_options(state)])
@@ -122,10 +134,15 @@ class TableTracker:
         """Publish a table, or add the reasons that prevent it to ``problems``. Return whether it ran a statement."""
         publication, statements = self._publication, []
         problems += failures
+        if table.has_published_ancestor:
+            problems.append(_HIDDEN_BY_ANCESTOR)
         try:
             if table.is_listed and preflight.find_virtual_columns(table):
                 # PostgreSQL rejects the application's updates for as long as such a table is published.
                 problems += await publication.execute([publication.plan_removal(table.name)])
+            elif table.is_listed and not table.key and not any(preflight.check_identity(table)):
+                # PostgreSQL also rejects updates to a published partition that has no replica identity at all.
+                problems += await publication.execute([*publication.plan_identity(table)])
             elif not problems and self.by_oid.get(table.oid) != table:
                 statements = await publication.plan_table(table)
                 problems += await publication.execute(statements)
@@ -164,24 +181,24 @@ class TableTracker:
         event_type, version = table.config.event_type, table.version
         old = self._control.tables.get(event_type, TableState(None, ())).version
         is_intact = old is not None and version.preserves_rows_of(old)
-        if old is not None and is_intact:
-            is_intact = await self._are_empty([m.oid for m in table.members[1:] if m.version not in old.partitions])
-        if not is_intact:
+        new_partitions = [each.oid for each in table.members[1:] if old and each.version not in old.partitions]
+        empty_lsn = await self._find_empty_lsn(new_partitions) if is_intact and new_partitions else None
+        if not is_intact or (new_partitions and empty_lsn is None):
             self.invalidate(event_type, "the definition has changed")
         state = self._control.tables.get(event_type, TableState(None, ()))
+        state = replace(state, partitions_lsn=empty_lsn or state.partitions_lsn)
         if old is not None and not old.selection <= version.selection:
             state = replace(state, needs_compaction=True)
         routes = tuple(dict.fromkeys([*state.routes, table.template]))
         self._control.set_table(event_type, replace(state, version=version, routes=routes))
 
-    async def _are_empty(self, oids: list[int]) -> bool:
-        if not oids:
-            return True
-        query = "SELECT bool_and(pg_relation_size(oid) IS NOT DISTINCT FROM 0) FROM unnest(%s::oid[]) oid"
+    async def _find_empty_lsn(self, oids: list[int]) -> int | None:
+        """Return the current WAL position if all the given partitions are empty."""
         try:
-            return bool((await (await self._connection.execute(query, (oids,))).fetchall())[0][0])
+            row = await (await self._connection.execute(_EMPTY_LSN, (oids,))).fetchone()
         except psycopg.errors.LockNotAvailable:
-            return False
+            return None
+        return parse_lsn(row[0]) if row else None
 
     def _report(self, subject: str, problems: list[Problem]) -> None:
         self._status.report(subject, "; ".join(f"{each.description} (fix: {each.fix})" for each in problems) or None)

@@ -17,7 +17,7 @@ import msgspec
 SESSION_SETTINGS = {
     "quote_all_identifiers": "off",
     "standard_conforming_strings": "on",
-    "DateStyle": "ISO",
+    "DateStyle": "ISO, MDY",
     "IntervalStyle": "iso_8601",
     "TimeZone": "UTC",
     "bytea_output": "hex",

@@ -37,7 +37,7 @@ class RowDifference:
         stream: The path of the stream. It is empty for an invalid row.
         key: The event key of the row.
         kind: ``missing`` if the stream lacks the row, ``extra`` if it should not have it, ``changed`` if the values
-            differ, or ``invalid`` if the row cannot be encoded or routed.
+            differ, or ``invalid`` if the row cannot be read, encoded or routed.
     """
 
     type: str
@@ -117,7 +117,7 @@ async def _compare(client: Client, config: SyncConfig, control: ControlStream, t
     with contextlib.closing(RowIndex(event_type)) as index:
         await load(as_recent=False)
         async with TableScanner.open(config, table) as scanner:
-            suspects = [each async for each in _scan(scanner, index, event_type)]
+            suspects = await _scan(scanner, index, event_type)
             cursor = await scanner.connection.execute(WAL_END_QUERY)
             lsn = parse_lsn((await cursor.fetchall())[0][0])
         suspects += (RowDifference(event_type, path, key, "extra") for path, key in index.iter_rows())
@@ -131,17 +131,22 @@ async def _compare(client: Client, config: SyncConfig, control: ControlStream, t
         return [each for each in suspects if not index.is_recent(each.key)]
 
 
-async def _scan(scanner: TableScanner, index: RowIndex, event_type: str) -> AsyncIterator[RowDifference]:
-    encoder = scanner.encoder
-    async for rows in scanner.iter_chunks():
+async def _scan(scanner: TableScanner, index: RowIndex, event_type: str) -> list[RowDifference]:
+    encoder, differences = scanner.encoder, list[RowDifference]()
+
+    def add_invalid(key: str, _reason: str) -> None:
+        differences.append(RowDifference(event_type, "", key, "invalid"))
+
+    async for rows in scanner.iter_chunks(add_invalid):
         for row in rows:
             try:
                 path, key, value = encoder.route(row), encoder.key(row), encoder.encode_value(row)
-            except ValueError:
-                yield RowDifference(event_type, "", encoder.describe(row), "invalid")
+            except ValueError as error:
+                add_invalid(encoder.describe(row), str(error))
                 continue
-            if path is not None and (difference := index.pop(path, key, value)) != "equal":
-                yield RowDifference(event_type, path, key, "missing" if difference == "missing" else "changed")
+            if path is not None and (kind := index.pop(path, key, value)) != "equal":
+                differences.append(RowDifference(event_type, path, key, "missing" if kind == "missing" else "changed"))
+    return differences
 
 
 def _has_reached(control: ControlStream, lsn: int) -> bool:

@@ -48,7 +48,6 @@ async def test_migrations_that_keep_the_synced_values_need_no_snapshot(database:
         "ALTER TABLE t ALTER body TYPE varchar(20)",
         "ALTER TABLE t ADD CHECK (id > 0)",
         "ALTER TABLE t ADD excluded int DEFAULT 1",
-        "ALTER TYPE mood ADD VALUE 'bad'",
         "ALTER TYPE pair RENAME ATTRIBUTE n TO m",
         "ALTER TYPE unused RENAME VALUE 'a' TO 'b'",
         "ALTER TABLE t DROP secret",
@@ -65,6 +64,7 @@ async def test_migrations_that_change_values_without_events_need_a_snapshot(data
         "ALTER TABLE t DROP body, ADD body text",
         "ALTER TABLE t DROP org, ADD org int DEFAULT 1",
         "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id, org)",
+        "ALTER TYPE mood ADD VALUE 'bad'",  # It may have been used and renamed since the last poll.
         "ALTER TYPE mood RENAME VALUE 'ok' TO 'fine'",
         "ALTER TYPE phase RENAME VALUE 'first' TO 'last'",
         "ALTER TYPE pair ADD ATTRIBUTE extra int",

@@ -12,7 +12,7 @@ from tests.client.postgres.cluster import CONTROL_PATH, Cluster, Fault, delay_un
 pytestmark = pytest.mark.loop("virtual", timeout_s=600)
 
 CHECKPOINT = Checkpoint("system", "start", 100, 1)
-VERSION = TableVersion("hash", 7, frozenset({"1/2"}), frozenset({"3/4"}), frozenset(), frozenset({"column id"}))
+VERSION = TableVersion("hash", 7, frozenset({"1/2"}), frozenset({"3/4"}), frozenset({"column id"}))
 
 
 @pytest.mark.parametrize(("wal_lsn", "slot_lsn"), [(200, 90), (200, 100), (100, 100)])

@@ -32,7 +32,7 @@ def encoded_database(request: pytest.FixtureRequest, database: Database) -> Iter
 async def read_chunks(database: Database, table: TableConfig = TABLE) -> list[list[Values]]:
     chunks: list[list[Values]] = []
     async with open_scanner(database.dsn, table) as scanner:
-        async for rows in scanner.iter_chunks():
+        async for rows in scanner.iter_chunks(lambda key, reason: pytest.fail(f"{key}: {reason}")):
             chunks.append(rows)
             assert len(chunks) < 100, "the scan does not advance"
     return chunks
@@ -124,7 +124,7 @@ async def test_includes_partitions_but_not_inheriting_tables(database: Database)
 async def test_holds_no_lock_and_no_snapshot_between_chunks(database: Database) -> None:
     database.execute(NUMBERS)
     async with open_scanner(database.dsn) as scanner:
-        chunks = scanner.iter_chunks()
+        chunks = scanner.iter_chunks(lambda key, reason: pytest.fail(f"{key}: {reason}"))
         assert await anext(chunks) == [["1"]]
         xmin = "SELECT backend_xmin FROM pg_stat_activity WHERE pid = %s"
         assert database.value(xmin, [scanner.connection.info.backend_pid]) is None
@@ -148,4 +148,4 @@ async def test_fails_instead_of_omitting_rows_that_a_policy_hides(database: Data
     """)
     async with open_scanner(database.server.dsn(database.name, "scan_reader")) as scanner:
         with pytest.raises(psycopg.errors.InsufficientPrivilege, match="row-level security"):
-            await anext(scanner.iter_chunks())
+            await anext(scanner.iter_chunks(lambda key, reason: pytest.fail(f"{key}: {reason}")))

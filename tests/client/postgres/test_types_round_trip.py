@@ -87,7 +87,11 @@ def read_changes(connection: Connection) -> list[Message | None]:
 
 async def scan_values(database: Database) -> list[bytes]:
     async with open_scanner(make_conninfo(database.dsn, options=UNUSUAL_SETTINGS)) as scanner:
-        return [scanner.encoder.encode_value(row) async for rows in scanner.iter_chunks() for row in rows]
+        return [
+            scanner.encoder.encode_value(row)
+            async for rows in scanner.iter_chunks(lambda key, reason: pytest.fail(f"{key}: {reason}"))
+            for row in rows
+        ]
 
 
 def read_rows(database: Database, connection: Connection) -> list[dict[str, Any]]:

@@ -205,3 +205,24 @@ def test_verify_reports_only_real_differences_during_writes(database: Database, 
         assert verify(pipeline) == expected
         assert verify(pipeline, "--repair") == []
     pipeline.assert_synced("items")
+
+
+def test_partition_that_was_filled_and_truncated_leaves_no_rows(database: Database, pipeline: Pipeline) -> None:
+    database.execute(PARTITIONED)
+    pipeline.start("parts").kill()
+    database.execute("""
+        CREATE TABLE new PARTITION OF parts FOR VALUES FROM (200) TO (300); ALTER TABLE new REPLICA IDENTITY FULL;
+        INSERT INTO parts VALUES (201); TRUNCATE new;
+    """)
+    pipeline.launch()
+    pipeline.assert_synced("parts")
+
+
+def test_changes_that_a_publication_of_all_tables_omits_are_noticed(database: Database, pipeline: Pipeline) -> None:
+    database.execute(ITEMS + f"CREATE PUBLICATION {pipeline.slot} FOR ALL TABLES")
+    pipeline.start("items")
+    database.execute("ALTER TABLE items SET UNLOGGED; INSERT INTO items VALUES (9); ALTER TABLE items SET LOGGED")
+    pipeline.wait_until_synced("items")
+    database.execute("CREATE TABLE root (LIKE items) PARTITION BY RANGE (id)")
+    database.execute("ALTER TABLE root ATTACH PARTITION items DEFAULT")
+    pipeline.wait_for_problem("the table is a partition")

@@ -108,3 +108,12 @@ def test_lag_grows_while_cluster_is_unresponsive(database: Database, tmp_path: P
             os.kill(node.process.pid, signal.SIGCONT)
         pipeline.assert_synced("notes")
         pipeline.wait_until(lambda: pipeline.read_metric("lag_seconds") == 0, "the lag does not return to 0")
+
+
+def test_continues_after_row_on_which_the_filter_fails(database: Database, pipeline: Pipeline) -> None:
+    database.execute(TABLES)
+    connector = pipeline.start({"name": "notes", "where": "10 / (id - 2) <> 0"}, "other")
+    database.execute("INSERT INTO notes VALUES (1, 'a'), (2, 'a'), (3, 'a'); INSERT INTO other VALUES (1)")
+    pipeline.wait_until_synced("notes", "SELECT * FROM notes WHERE id <> 2")
+    pipeline.assert_synced("other")
+    assert 'type=notes key=2 reason="cannot read it: division by zero"' in connector.stderr

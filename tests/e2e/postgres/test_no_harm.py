@@ -86,14 +86,13 @@ def test_connector_does_not_queue_for_lock(database: Database, pipeline: Pipelin
 
 
 def test_only_table_whose_rows_can_differ_gets_snapshot(database: Database, pipeline: Pipeline) -> None:
-    database.execute(ITEMS + PARTITIONED + OTHER + "CREATE TYPE mood AS ENUM ('a'); ALTER TABLE items ADD mood mood")
+    database.execute(ITEMS + PARTITIONED + OTHER + "CREATE TYPE mood AS ENUM ('b'); ALTER TABLE items ADD mood mood")
     pipeline.start({"name": "items", "columns": ["id", "n", "mood"]}, "parts", "other")
     initial = pipeline.snapshots()
     for statement in (
         "ALTER TABLE items ALTER n SET DEFAULT 5, ALTER n DROP NOT NULL, ALTER n SET STATISTICS 10",
         "ALTER TABLE items ADD CHECK (n >= 0), SET (fillfactor = 80)",
         "ALTER TABLE items ADD unlisted int",
-        "ALTER TYPE mood ADD VALUE 'b'",
         "CREATE INDEX ON items (n); COMMENT ON TABLE items IS 'a'; GRANT SELECT ON items TO PUBLIC; ANALYZE",
         "CREATE TABLE new PARTITION OF parts FOR VALUES FROM (200) TO (300)",
         "CREATE TABLE unrelated (id int)",
@@ -121,6 +120,30 @@ def test_stored_generated_column_does_not_break_writes(database: Database, pipel
     pipeline.assert_synced("items", query)
     database.execute("UPDATE items SET n = 2")
     pipeline.assert_synced("items", query)
+
+
+def test_does_not_break_writes_to_table_in_another_publication(database: Database, pipeline: Pipeline) -> None:
+    """Since version 18, a full identity requires every publication to include the generated columns."""
+    database.execute(ITEMS + "ALTER TABLE items ADD twice int GENERATED ALWAYS AS (n * 2) STORED")
+    database.execute("CREATE PUBLICATION warehouse FOR ALL TABLES")
+    pipeline.configure("items")
+    connector = pipeline.launch()
+    if database.major_version >= 18:
+        assert connector.wait(READY_TIMEOUT_S) == 1
+        assert "ALTER PUBLICATION warehouse SET (publish_generated_columns = stored)" in connector.stderr
+    else:
+        pipeline.catch_up()
+    database.execute("UPDATE items SET n = 1")
+
+
+def test_new_partition_of_table_without_key_accepts_updates(database: Database, pipeline: Pipeline) -> None:
+    database.execute(PARTITIONED)
+    pipeline.start("parts")
+    database.execute("ALTER TABLE parts DROP CONSTRAINT parts_pkey")
+    database.execute("CREATE TABLE new PARTITION OF parts FOR VALUES FROM (200) TO (300)")
+    identity = "SELECT relreplident FROM pg_class WHERE oid = 'new'::regclass"
+    pipeline.wait_until(lambda: database.value(identity) == "f", "the partition has no replica identity")
+    database.execute("INSERT INTO parts VALUES (201); UPDATE parts SET n = 1")
 
 
 def test_default_generated_column_does_not_break_writes(database: Database, pipeline: Pipeline) -> None:
