@@ -104,7 +104,11 @@ def test_reports_rejected_login_without_password() -> None:
         (f"{PARTITIONED} ALTER TABLE part SET UNLOGGED", TableConfig("t"), "public.part is not written to the WAL"),
         # In these cases, starting the connector would break the application's updates.
         (PARTITIONED, TableConfig("t", where="body <> ''"), "would reject updates"),
-        (f"{PLAIN} CREATE PUBLICATION other FOR TABLE t (id)", TableConfig("t"), "would reject updates"),
+        (
+            f"{PLAIN} ALTER TABLE t DROP twice; CREATE PUBLICATION other FOR TABLE t (id)",
+            TableConfig("t"),
+            "would reject updates",
+        ),
         (f"{PARTITIONED} CREATE PUBLICATION other FOR TABLE part (id)", TableConfig("t"), "would reject updates"),
     ],
     ids=range(12),
