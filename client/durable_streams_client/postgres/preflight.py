@@ -187,7 +187,7 @@ async def _check_filter(connection: Connection, table: Table) -> list[Problem]:
 
 
 async def _try_filter(connection: Connection, table: Table, names: Collection[str]) -> str | None:
-    """Return PostgreSQL's objection to a row filter that may use only the columns in ``names``, if it has one."""
+    """Parse a row filter against the columns in ``names``, and return PostgreSQL's error message if that fails."""
     columns = sql.SQL(", ").join(
         sql.SQL("NULL::{} AS {}").format(sql.SQL(each.type_name), sql.Identifier(each.name))
         for each in table.attributes

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class Placement(NamedTuple):
-    """Where the members of a Raft group run, as far as this node knows."""
+    """The known locations of the members of a Raft group."""
 
     address: str
     """This node's peer address, or an empty string if it has none."""
@@ -115,7 +115,7 @@ class PrefixOwner:
         elif is_same_url:
             raise ConfigError(
                 f"bucket: {self._url} has none of this cluster's objects, so nothing is uploaded. Next step: check "
-                "AWS_ENDPOINT_URL or the mount. If the objects are lost for good, create any file under "
+                "AWS_ENDPOINT_URL or the mount. If the objects are permanently lost, create any file under "
                 f"{self._url}/{row.prefix}/"
             )
         else:

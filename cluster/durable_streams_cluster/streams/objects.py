@@ -78,7 +78,7 @@ class PrefixClaim(msgspec.Struct, frozen=True, array_like=True):
     url: str = ""
     cluster: str = ""
     locations: tuple[str, ...] = ()
-    """Where the members ran when the claim was last updated. Empty if they are not known yet, as after a restore."""
+    """The locations of the members at the last update of the claim. Empty if they are unknown, as after a restore."""
 
 
 class BucketState(msgspec.Struct, frozen=True, array_like=True):
