@@ -96,7 +96,8 @@ def test_every_exception_is_exported() -> None:
         and any(ast.unparse(base).endswith(("Error", "Exception")) for base in node.bases)
     }
     assert "OutcomeUnknownError" in defined
-    assert defined - set(sdk.__all__) == {"RequestError"}  # The chat backends convert it to an HTTP response.
+    # Callers never see these. The chat backends convert the first to a response, and Postgres Sync handles the others.
+    assert defined - set(sdk.__all__) == {"RequestError", "IncompleteChangeError", "SessionInterruptedError"}
 
 
 @pytest.mark.integration

@@ -124,8 +124,10 @@ class Replicator:
                 self._channel = None
                 self._transaction.clear()
 
-    async def catch_up(self) -> None:
-        """Wait until the writer has got every transaction that PostgreSQL has flushed."""
+    async def catch_up(self, *, includes_unflushed: bool = False) -> None:
+        """Wait until the writer has got every flushed transaction, and optionally the asynchronous commits too."""
+        if includes_unflushed:
+            await self._source.flush_wal()
         lsn = await self._source.read_wal_lsn()
         while self._received_lsn < lsn:
             self.may_start.set()

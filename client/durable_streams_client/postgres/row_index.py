@@ -36,6 +36,7 @@ class RowIndex:
         self._shapes: list[frozenset[str]] = []
         """The distinct sets of field names. A row stores an index into this list."""
         self._shape_ids: dict[frozenset[str], int] = {}
+        self._has_recent = False
         self._db = open_temporary_database(_SCHEMA)
         self._db.create_function("merge_shapes", 2, lambda a, b: self._intern(self._shapes[a] | self._shapes[b]))
 
@@ -74,13 +75,18 @@ class RowIndex:
             if event.type == self._type:
                 value = None if event.headers.operation == "delete" else bytes(event.value)
                 self._db.execute("REPLACE INTO recent VALUES (?, ?, ?)", (path, event.key, value))
+                self._has_recent = True
 
     def is_recent(self, key: str) -> bool:
         """Return whether a row has a recent change in any stream."""
-        return self._db.execute("SELECT 1 FROM recent WHERE key = ?", (key,)).fetchone() is not None
+        return (
+            self._has_recent and self._db.execute("SELECT 1 FROM recent WHERE key = ?", (key,)).fetchone() is not None
+        )
 
     def pop(self, path: str, key: str, value: bytes) -> Difference:
         """Remove a row, and return how it differs from ``value``, which is a JSON object."""
+        if not self._shapes:  # The index has never had a row, as in a first snapshot.
+            return "missing"
         row = self._db.execute("SELECT digest, shape FROM rows WHERE key = ? AND path = ?", (key, path)).fetchone()
         if row is None:
             return "missing"

@@ -101,7 +101,8 @@ class Snapshotter:
             # A row that was written before a type changed is replicated in the old form. It must not count as recent.
             async with connect(self._config, {}) as connection:
                 await _wait_for_writers(connection, table)
-        await self._replicator.catch_up()
+        has_mutable_types = table is not None and any(each.labels or each.fields for each in table.attributes)
+        await self._replicator.catch_up(includes_unflushed=has_mutable_types)
         self._check_generation()
         log.info("starting a snapshot", extra={"fields": {"type": event_type}})
         with contextlib.closing(RowIndex(event_type)) as index, self._replicator.record_changes(index):

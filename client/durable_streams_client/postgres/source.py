@@ -26,6 +26,10 @@ FROM pg_current_wal_flush_lsn() lsn
 A flush that ends with a page can cut a record, and replication cannot reach that position until the next flush. An idle
 server delays it by 15 seconds, so the query then commits an empty transaction. A page header has at most 40 bytes.
 """
+_REQUEST_FLUSH = """
+SELECT lsn::text, pg_current_xact_id() FROM pg_current_wal_insert_lsn() lsn WHERE lsn - pg_current_wal_flush_lsn() > 40
+"""
+_FLUSH_POLL_INTERVAL_S = 0.02
 _SLOT_PATIENCE_S = 2.0
 _HOLDER_HAS_LOCK = """
 WITH locks AS (
@@ -92,6 +96,12 @@ class Source:
     async def read_wal_lsn(self) -> int:
         """Return the end of the WAL that the server has flushed."""
         return parse_lsn((await self._fetch(WAL_END_QUERY))[0])
+
+    async def flush_wal(self) -> None:
+        """Wait until the server has flushed all commits so far, including asynchronous ones."""
+        if row := await self._fetch(_REQUEST_FLUSH):
+            while await self.read_wal_lsn() < parse_lsn(row[0]):  # noqa: ASYNC110
+                await asyncio.sleep(_FLUSH_POLL_INTERVAL_S)
 
     async def read_clock_ms(self) -> int:
         """Return the server's Unix time in milliseconds."""

@@ -164,7 +164,7 @@ async def test_sends_object_only_if_it_is_complete(
             await checkpoints.serve(client.read, client.send)
             assert [response.chunk for response in client.responses[1:]] == [b"012", b"3", b"456", b"7", b"89"]
         else:
-            with pytest.raises(DataLoss, match="p/a is missing from the bucket, or shorter than 10 bytes"):
+            with pytest.raises(DataLoss, match="p/a is missing from the bucket or damaged"):
                 await checkpoints.serve(client.read, client.send)
 
 
