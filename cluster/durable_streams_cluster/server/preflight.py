@@ -17,7 +17,6 @@ from durable_streams_cluster.config.server import ServerConfig
 from durable_streams_cluster.membership.relocation import Relocation, is_relocated
 from durable_streams_cluster.routing.directory import build_mismatch_error
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
-from durable_streams_cluster.server.environment import open_bucket
 from durable_streams_cluster.server.security import Security
 from durable_streams_cluster.storage.bucket import check_access
 from durable_streams_cluster.storage.data_dir import check_shard_count, check_writable, shard_data_dir
@@ -31,6 +30,8 @@ def check_node(config: Config) -> None:
     """Run :func:`check_files`, and :func:`check_identity` for each data directory. Also try the bucket."""
     check_files(config)
     if config.bucket is not None:
+        from durable_streams_cluster.server.environment import open_bucket  # It loads gRPC, which slows the command.
+
         try:
             asyncio.run(check_access(open_bucket(config.bucket, Metrics())))
         except Unavailable as error:
