@@ -106,7 +106,8 @@ class Replicator:
     async def run(self) -> None:
         """Replicate until the session ends."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.may_start.wait(), _MAX_START_DELAY_S)
+            async with asyncio.timeout(_MAX_START_DELAY_S):
+                await self.may_start.wait()
         command = sql.SQL("START_REPLICATION SLOT {} LOGICAL {} (proto_version '1', publication_names {})").format(
             sql.Identifier(self._config.slot_name), sql.SQL(format_lsn(self._received_lsn)), self._config.slot_name
         )

@@ -46,11 +46,12 @@ async def test_reads_each_row_once_with_any_type_of_key(database: Database) -> N
     database.execute("""
         CREATE SCHEMA app; CREATE EXTENSION citext SCHEMA app; CREATE EXTENSION ltree SCHEMA app;
         CREATE TYPE app.level AS ENUM ('z', 'a', 'm'); CREATE TYPE app.pair AS (n int, s text);
-        CREATE DOMAIN app.code AS varchar(3) COLLATE "en-x-icu";
+        CREATE DOMAIN app.code AS varchar(3) COLLATE "POSIX";
     """)
+    has_icu = database.value("SELECT count(*) FROM pg_collation WHERE collname = 'en-x-icu'")  # It is a build option.
     ascending_keys = {
         "text": ["", " ", '"', "%s", "'", "NULL", "\\", "{}", "é", "😀"],
-        'text COLLATE "en-x-icu"': ["a", "B", "c"],
+        **({'text COLLATE "en-x-icu"': ["a", "B", "c"]} if has_icu else {'text COLLATE "POSIX"': ["B", "a", "c"]}),
         'app.code COLLATE "C"': ["B", "a", "c"],
         "app.citext": ["a", "B", "c"],
         "app.ltree": ["a", "a.b", "a0"],
