@@ -1,10 +1,13 @@
 """The leader's task that moves old data to the bucket. With a bucket, it takes the place of the packer."""
 
+import asyncio
+
 from durable_streams_cluster.cold_tier.ownership import PrefixOwner
 from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.service.packer import Pacer, StreamSelector
+from durable_streams_cluster.service.prefix_rewriter import PAUSE_S
 from durable_streams_cluster.streams import offloading, packing
 
 MAX_WAIT_S = 3600.0
@@ -38,6 +41,7 @@ class Offloader:
                     return
             is_disk_low = self._group.disk_pressure > DiskPressure.NORMAL
             await self._uploader.flush(0 if is_disk_low else min(MAX_WAIT_S, self._selector.min_age_ms / 1000))
+            await asyncio.sleep(PAUSE_S)  # Without this, an upload that fails at once would make the loop spin.
 
     async def _offload(self, path: str) -> bool:
         for count in range(MAX_BLOCKS_PER_TURN):
