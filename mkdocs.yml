@@ -106,6 +106,7 @@ nav:
       - operations/security.md
       - operations/sizing.md
       - operations/sharding.md
+      - operations/resharding.md
       - operations/monitoring.md
       - operations/postgres.md
       - operations/bucket.md

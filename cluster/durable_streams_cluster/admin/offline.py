@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -20,14 +21,16 @@ from durable_streams_cluster.storage.ballast import stat_disk
 from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.data_dir import is_shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
-from durable_streams_cluster.storage.kv import BallastTooSmall, ColumnFamily, KvView, WriteBatch
+from durable_streams_cluster.storage.kv import BallastTooSmall, ColumnFamily, Kv, KvView, WriteBatch, WriteStalled
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 from durable_streams_cluster.streams.objects import ObjectRow, PrefixClaim
+from durable_streams_cluster.streams.offloading import change_prefix
 from durable_streams_cluster.streams.recovery import RestorePoint
 
+STALL_POLL_S: Final = 0.02
 _UNREADABLE_ADVICE: Final = (
     "Next step: run this command as the node's user, on a healthy disk that is mounted read-write, with the newest "
     "build that ran on the directory. Leave it out of this command only if it is permanently unreadable: any data "
@@ -108,6 +111,28 @@ async def is_object_intact(bucket: Bucket, row: ObjectRow) -> bool:
     return hashlib.sha256(await bucket.get(row.path, 0, row.size)).digest() == row.sha256
 
 
+def open_store(path: Path) -> RocksKv:
+    """Open or create the store in an existing directory, with the default limits. Raises StorageError."""
+    plan = DiskPlan.for_disk(limits := Limits(), stat_disk(path).total_bytes)
+    return RocksKv.open(path, memory_budget=limits.memory_budget, flush_bytes=plan.flush_bytes, plan=plan)
+
+
+def write_blocking(kv: Kv, batch: WriteBatch) -> None:
+    """Write a batch to a store that has no driver. Flush it when that is due, and wait for any write stall to end."""
+    while True:
+        if kv.flush_due():
+            kv.flush()
+        try:
+            return kv.write(batch)
+        except BallastTooSmall:
+            kv.sync()
+        except WriteStalled:
+            space = kv.check_health()
+            if space is not None and space.free_bytes < space.reserve_bytes:  # Compactions may never catch up.
+                raise StorageError("the disk is almost full. Next step: free some space and run this again") from None
+            time.sleep(STALL_POLL_S)
+
+
 def recover(
     report: DataDirInfo,
     randrange: Callable[[int], int],
@@ -125,8 +150,8 @@ def recover(
         randrange: Returns a random integer below its argument.
         name: The new node name. Defaults to the current one.
         restore_point: Set if the directory is from a backup.
-        claim: The prefix and the bucket URL to which a restore has copied the live objects. Without it, the new cluster
-            inherits the objects where they are.
+        claim: The prefix and the bucket URL of a restored cluster. The caller must have copied the live objects there,
+            unless the cluster continues a predecessor, whose objects it inherits.
 
     Raises:
         DataDirLocked: Another process is using the directory.
@@ -134,8 +159,7 @@ def recover(
         ValueError: No new offset generation can be chosen; see ``skip_lost_generations``.
     """
     path = Path(report.directory)
-    plan = DiskPlan.for_disk(limits := Limits(), stat_disk(path).total_bytes)
-    kv = RocksKv.open(path, memory_budget=limits.memory_budget, flush_bytes=plan.flush_bytes, plan=plan)
+    kv = open_store(path)
     try:
         stored_identity = _read_identity(path, kv)
         summary = unsafe_recovery.inspect_log(kv, stored_identity.initial_membership)
@@ -147,12 +171,9 @@ def recover(
             kv, stored_identity, summary, randrange, NodeId(name or stored_identity.node), restore_point
         )
         if claim is not None:
-            _adopt_objects(kv, batch, report.objects, replace(claim, cluster=new_identity.cluster))
-        try:
-            kv.write(batch)
-        except BallastTooSmall:
-            kv.sync()
-            kv.write(batch)
+            copied = None if restore_point is not None and restore_point.predecessor else report.objects
+            _claim_prefix(kv, batch, copied, replace(claim, cluster=new_identity.cluster))
+        write_blocking(kv, batch)
         kv.sync()
         identity_file_error = _try_write_identity(path, new_identity)
     finally:
@@ -188,15 +209,15 @@ def _build_recovery_batch(
     return new_identity, batch
 
 
-def _adopt_objects(kv: KvView, batch: WriteBatch, rows: Iterable[ObjectRow], claim: PrefixClaim) -> None:
-    """Stage the writes that point the live rows to their copies, and that claim the prefix of those copies."""
+def _claim_prefix(kv: KvView, batch: WriteBatch, copied: Iterable[ObjectRow] | None, claim: PrefixClaim) -> None:
+    """Stage the claim of a new prefix. ``copied`` has all live objects if they were copied there, and else is None."""
     view = StreamReader(kv)
-    for row in rows:
-        encoded = codecs.encode_object_row(replace(row, prefix=claim.prefix))
-        batch.put(ColumnFamily.DATA, keys.object_row(view.epoch, row.number), encoded)
-    state = view.bucket_state()
-    # Skip a number, so that an object that was still being uploaded, and is not in the backup, cannot gain references.
-    state = replace(state, claim=claim, last_object=state.last_object + 1, inherited_objects=0, swept_wall_ms=0)
+    state = change_prefix(view.bucket_state(), claim)
+    if copied is not None:
+        state = replace(state, inherited_objects=0, old_prefixes=())
+        for row in copied:
+            encoded = codecs.encode_object_row(replace(row, prefix=claim.prefix))
+            batch.put(ColumnFamily.DATA, keys.object_row(view.epoch, row.number), encoded)
     batch.put(ColumnFamily.DATA, keys.bucket_state(view.epoch), codecs.encode_bucket_state(state))
 
 

@@ -5,13 +5,17 @@ while that exists. The restore can be interrupted at any point and resumes witho
 shards are staged, their files are moved into place.
 
 The objects of a backup are not staged. They go from the repository to the bucket, under a new prefix for each shard.
+The split of a final backup leaves them where they are instead.
 """
 
 import asyncio
 import contextlib
 import hashlib
 import shutil
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -19,14 +23,18 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile
-from durable_streams_client.admin.backup.operations import FILES, compute_sha256
+from durable_streams_client.admin.backup.operations import FILES, ProgressCallback, compute_sha256
 from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Repository
 from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.admin.checkpoint import OBJECTS_DIR
 from durable_streams_cluster.admin.offline import inspect_data_dir, is_object_intact, recover
+from durable_streams_cluster.admin.split import SplitHook, split_checkpoint
 from durable_streams_cluster.cold_tier.ownership import generate_prefix
 from durable_streams_cluster.common.errors import ConfigError, NewerBuildRequired, StorageError, Unavailable
+from durable_streams_cluster.common.limits import DiskPlan, Limits
 from durable_streams_cluster.raft import FEATURE_LEVEL
+from durable_streams_cluster.replica.unsafe_recovery import DataDirInfo
+from durable_streams_cluster.storage.ballast import stat_disk
 from durable_streams_cluster.storage.bucket import Bucket, check_access
 from durable_streams_cluster.storage.data_dir import (
     CHECKPOINT_DIR,
@@ -42,6 +50,7 @@ from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentit
 from durable_streams_cluster.streams.objects import ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.recovery import RestorePoint
 from durable_streams_common.fsync import full_fsync
+from durable_streams_proto.slots import SlotMap
 
 _KEY_FILE, _PREFIX_FILE, _DONE_FILE = "backup", "prefix", "done"
 """Marker files in the staging directory.
@@ -50,6 +59,8 @@ _KEY_FILE, _PREFIX_FILE, _DONE_FILE = "backup", "prefix", "done"
 is resumed only if its key matches. ``_PREFIX_FILE`` holds the shard's new prefix in the bucket. ``_DONE_FILE`` exists
 once the files are ready to be moved into place.
 """
+_PARENT_DIR = "parent"
+"""The subdirectory that holds a checkpoint while it is being split. It is in its last child's staging directory."""
 _IGNORED_ENTRIES = frozenset((RESTORE_DIR, "lock", "lost+found"))
 """Entries that a data directory may contain and still count as empty."""
 _BAD_BACKUP_ADVICE = "Nothing was restored. Next step: restore another backup; see 'admin backup list'"
@@ -60,6 +71,18 @@ class TargetBucket(NamedTuple):
 
     url: str
     bucket: Bucket
+
+
+class Split(NamedTuple):
+    """The parameters of a restore into more shards than the backup has."""
+
+    shard_count: int
+    """A multiple of the backup's shard count."""
+    is_final: bool
+    """Whether the backup has the last state of a sealed deployment, which the new one then continues."""
+    hooks: Sequence[SplitHook]
+    on_copy: Callable[[int, int], None]
+    """Called with a new shard's number and the number of additional bytes that were written to it."""
 
 
 def has_objects(backup: Manifest) -> bool:
@@ -73,9 +96,11 @@ def restore(
     directory: Path,
     node: str | None,
     randrange: Callable[[int], int],
-    on_progress: Callable[[int], None],
+    on_progress: ProgressCallback,
     shard: int | None = None,
     target: TargetBucket | None = None,
+    *,
+    split: Split | None = None,
 ) -> list[StoredIdentity]:
     """Restore ``backup`` into ``directory`` and return the node's new identity in each restored shard.
 
@@ -85,16 +110,17 @@ def restore(
         directory: An empty directory, or one that holds an interrupted restore.
         node: The new node name. Defaults to the name of the node from which the first restored shard was backed up.
         randrange: Returns a random integer below its argument.
-        on_progress: Called with the number of additional bytes restored.
+        on_progress: Called with the number of additional bytes read from the repository, and their total.
         shard: The only shard to restore. By default, each of several shards gets a subdirectory, as with
             ``serve --shards``.
         target: The bucket to which the backup's objects are uploaded.
+        split: Set to increase the shard count. ``shard`` is then one of the new shards.
 
     Raises:
         ConfigError: The directory contains other files, the backup has no such shard, or it needs a bucket.
         NewerBuildRequired: The backup needs a higher feature level than this build supports.
         RepositoryError: A file of the backup is missing, corrupt or unreadable.
-        StorageError: The directory is not writable, or a store was already corrupt when it was backed up.
+        StorageError: The directory is too small or not writable, or a store was corrupt when it was backed up.
         Unavailable: The bucket cannot be used.
     """
     newest = max(backup.shards, key=lambda part: part.feature_level)
@@ -111,55 +137,159 @@ def restore(
             f"backup {backup.id} contains objects from a bucket. Next step: pass the bucket of the new cluster with "
             "--bucket URL. You can use the old cluster's bucket, because a restore does not change existing objects"
         )
-    directories = _select_directories(backup, directory, shard)
-    node = node or backup.shards[min(directories)].node
-    restore_keys = {number: f"{backup.id} {number} {node} {target.url if target else ''}" for number in directories}
-
-    def is_staged(number: int) -> bool:
-        staging_dir = directories[number] / RESTORE_DIR
-        return (staging_dir / _DONE_FILE).exists() and _read_restore_key(staging_dir) == restore_keys[number]
-
-    def recover_staged(staging_dir: Path) -> None:
-        """Verify the staged store, upload its objects, and make it a new cluster that reuses no later offset."""
-        report, claim = inspect_data_dir(staging_dir), None
-        if report.corruption:
-            raise StorageError(
-                f"the backup contains a corrupt store: {report.corruption}. Next step: restore another backup"
-            )
-        if target is not None:
-            claim = PrefixClaim(_choose_prefix(staging_dir, randrange), target.url)
-            copies = (replace(row, prefix=claim.prefix) for row in report.objects)
-            asyncio.run(_upload_objects(repository, target.bucket, copies, on_progress))
-        point = RestorePoint(backup.id, max(part.generation_floor for part in backup.shards))
-        recover(report, randrange, node, point, claim)
-        write_file_atomic(staging_dir / ERASED_FILE, b"")  # The time of the last erasure cycle is unknown.
-        write_file_atomic(staging_dir / _DONE_FILE, b"")
-
+    shard_count = split.shard_count if split is not None else len(backup.shards)
+    directories = _select_directories(directory, shard_count, shard)
+    node = node or backup.shards[_parent_of(min(directories), shard_count, backup)].node
+    stager = _Stager(repository, backup, directories, node, randrange, on_progress, target, split)
     with _locked(directory, directories):
-        # The last shard is prepared first, staged last and moved last. So its state is that of the whole restore.
-        if not is_staged(max(directories)):
-            for path in directories.values():
-                _check_empty(path)
-            for number, path in reversed(directories.items()):
-                _prepare_staging(path / RESTORE_DIR, restore_keys[number])
-            for number, path in directories.items():
-                if is_staged(number):
-                    on_progress(backup.shards[number].size)
-                    continue
-                for file in backup.shards[number].files:
-                    if not file.path.startswith(OBJECTS_DIR):
-                        _download(repository, file, path / RESTORE_DIR / file.path, on_progress)
-                recover_staged(path / RESTORE_DIR)
+        stager.stage_all()
         return [_move_into_place(path) for path in directories.values()]
 
 
-def _select_directories(backup: Manifest, directory: Path, shard: int | None) -> dict[int, Path]:
+def _parent_of(shard: int, shard_count: int, backup: Manifest) -> int:
+    """Return the shard of the backup that has the slots of ``shard``, one of ``shard_count`` restored shards."""
+    return shard * len(backup.shards) // shard_count
+
+
+@dataclass(frozen=True)
+class _Stager:
+    """The builder of the staging directories. See ``restore`` for the attributes."""
+
+    repository: Repository
+    backup: Manifest
+    directories: Mapping[int, Path]
+    node: str
+    randrange: Callable[[int], int]
+    on_progress: ProgressCallback
+    target: TargetBucket | None
+    split: Split | None
+
+    def stage_all(self) -> None:
+        """Stage every shard that an earlier attempt has not staged."""
+        # The last shard is prepared first, staged last and moved last. So its state is that of the whole restore.
+        if self._is_staged(max(self.directories)):
+            return
+        for path in self.directories.values():
+            _check_empty(path)
+        for shard in reversed([*self.directories]):
+            _prepare_staging(self._staging_dir(shard), self._restore_key(shard))
+        pending: dict[int, list[int]] = {}
+        for shard in filterfalse(self._is_staged, self.directories):
+            pending.setdefault(_parent_of(shard, self._shard_count, self.backup), []).append(shard)
+        self._check_space(pending)
+        total_bytes = sum(self._transfer_bytes(parent, len(shards)) for parent, shards in pending.items())
+        for parent, shards in pending.items():
+            self._stage(parent, shards, lambda count: self.on_progress(count, total_bytes))
+
+    @property
+    def _shard_count(self) -> int:
+        return self.split.shard_count if self.split is not None else len(self.backup.shards)
+
+    @property
+    def _predecessor(self) -> str:
+        return self.backup.cluster if self.split is not None and self.split.is_final else ""
+
+    def _staging_dir(self, shard: int) -> Path:
+        return self.directories[shard] / RESTORE_DIR
+
+    def _restore_key(self, shard: int) -> str:
+        url = self.target.url if self.target else ""
+        return f"{self.backup.id} {shard}/{self._shard_count} {self.node} {url} {self._predecessor}"
+
+    def _is_staged(self, shard: int) -> bool:
+        staging_dir = self._staging_dir(shard)
+        return (staging_dir / _DONE_FILE).exists() and _read_restore_key(staging_dir) == self._restore_key(shard)
+
+    def _store_files(self, parent: int) -> list[StoredFile]:
+        return [file for file in self.backup.shards[parent].files if not file.path.startswith(OBJECTS_DIR)]
+
+    def _store_bytes(self, parent: int) -> int:
+        return sum(file.size for file in self._store_files(parent))
+
+    def _transfer_bytes(self, parent: int, child_count: int) -> int:
+        object_bytes = self.backup.shards[parent].size - self._store_bytes(parent)
+        return self._store_bytes(parent) + (0 if self._predecessor else child_count * object_bytes)
+
+    def _check_space(self, pending: Mapping[int, Sequence[int]]) -> None:
+        """Raise StorageError unless the pending shards fit on the disk, with the reserve that a node needs."""
+        staging_dirs = [self._staging_dir(shard) for shards in pending.values() for shard in shards]
+        sizes, disk = [self._store_bytes(parent) for parent in pending], stat_disk(staging_dirs[0])
+        # A split keeps one parent at a time beside its children. Any one child may get all of its parent's data.
+        needed_bytes = sum(sizes) + (max(sizes) if self.split is not None else 0)
+        needed_bytes += DiskPlan.for_disk(Limits(), disk.total_bytes).reserve
+        needed_bytes -= sum(file.stat().st_size for path in staging_dirs for file in path.rglob("*"))
+        if disk.free_bytes < needed_bytes:
+            raise StorageError(
+                f"the restore needs {needed_bytes / 1e6:.0f} MB in {staging_dirs[0].parent}, but only "
+                f"{disk.free_bytes / 1e6:.0f} MB are free. Next step: free some space or choose a larger disk"
+            )
+
+    def _stage(self, parent: int, shards: Sequence[int], on_progress: Callable[[int], None]) -> None:
+        """Download one checkpoint, and stage the shards that are restored from it."""
+        source = self._staging_dir(shards[-1]) / (_PARENT_DIR if self.split is not None else "")
+        for file in self._store_files(parent):
+            _download(self.repository, file, source / file.path, on_progress)
+        report = _inspect_checkpoint(source)
+        if self.split is None:
+            self._recover(report, on_progress)
+            return
+        if self._predecessor and self.target is not None:
+            asyncio.run(_check_objects_exist(self.target, report.objects))
+        slots = SlotMap.even(self._shard_count)
+        for shard in shards:
+            staging_dir = self._staging_dir(shard)
+            split_checkpoint(source, staging_dir, slots, shard, self.split.hooks, partial(self.split.on_copy, shard))
+            self._recover(_inspect_checkpoint(staging_dir), on_progress)
+        shutil.rmtree(source)
+
+    def _recover(self, report: DataDirInfo, on_progress: Callable[[int], None]) -> None:
+        """Upload the objects of a staged store, and make it a new cluster that reuses no later offset."""
+        staging_dir, claim = Path(report.directory), None
+        if self.target is not None:
+            claim = PrefixClaim(_choose_prefix(staging_dir, self.randrange), self.target.url)
+            if not self._predecessor:  # Only a sealed deployment never deletes its objects.
+                copies = (replace(row, prefix=claim.prefix) for row in report.objects)
+                asyncio.run(_upload_objects(self.repository, self.target.bucket, copies, on_progress))
+        point = RestorePoint(
+            backup_id=self.backup.id,
+            generation_floor=max(part.generation_floor for part in self.backup.shards),
+            next_stream_id=max(part.next_stream_id for part in self.backup.shards),
+            predecessor=self._predecessor,
+        )
+        recover(report, self.randrange, self.node, point, claim)
+        write_file_atomic(staging_dir / ERASED_FILE, b"")  # The time of the last erasure cycle is unknown.
+        write_file_atomic(staging_dir / _DONE_FILE, b"")
+
+
+def _inspect_checkpoint(path: Path) -> DataDirInfo:
+    report = inspect_data_dir(path)
+    if report.corruption:
+        raise StorageError(
+            f"the backup contains a corrupt store: {report.corruption}. Next step: restore another backup"
+        )
+    return report
+
+
+async def _check_objects_exist(target: TargetBucket, rows: Sequence[ObjectRow]) -> None:
+    """Raise ConfigError unless the bucket lists all the objects. None of them is downloaded."""
+    missing = {row.path for row in rows}
+    for prefix in {row.prefix for row in rows}:
+        missing.difference_update(await target.bucket.list_paths(prefix))
+    if missing:
+        raise ConfigError(
+            f"the new shards must read the old objects in place, but {target.url} lacks {min(missing)}. Next step: "
+            "pass the bucket of the old deployment. If its objects are gone, restore without --split-into"
+        )
+
+
+def _select_directories(directory: Path, count: int, shard: int | None) -> dict[int, Path]:
     """Return the data directory of each shard to restore, in the order of the shard numbers."""
-    count = len(backup.shards)
     if shard is None and count > 1:
         return {number: shard_data_dir(directory, number, count) for number in range(count)}
     if shard is not None and not 0 <= shard < count:
-        raise ConfigError(f"backup {backup.id} has no shard {shard}. Next step: pass a --shard from 0 to {count - 1}")
+        raise ConfigError(
+            f"the restored deployment has no shard {shard}. Next step: pass a --shard from 0 to {count - 1}"
+        )
     return {shard or 0: directory}
 
 

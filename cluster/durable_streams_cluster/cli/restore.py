@@ -5,6 +5,7 @@ import asyncio
 import json
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
@@ -19,23 +20,29 @@ from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.admin.offline import inspect_data_dir, is_object_intact
-from durable_streams_cluster.admin.restore import TargetBucket, has_objects, restore
+from durable_streams_cluster.admin.restore import Split, TargetBucket, has_objects, restore
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError, Unavailable
 from durable_streams_cluster.config.node import parse_bucket, parse_node
 from durable_streams_cluster.server.environment import open_bucket
+from durable_streams_cluster.server.features import SPLIT_HOOKS
+from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_proto.slots import MAX_SHARDS
 
 _RESTORE = """\
 Restore a backup into an empty directory. The result is the only member of a new cluster with a new ID: start it, and
 let other nodes join with empty directories. No running node is affected.
 
-A restore keeps the shard count. It restores all shards into the layout of serve --shards N, or one shard with --shard.
-All shards of a deployment must be restored from the same backup.
+It restores all shards into the layout of serve --shards N, or one shard with --shard. All shards of a deployment must
+be restored from the same backup.
 
 If the cluster kept old data in a bucket, the backup contains it. The restore uploads it to --bucket under a new prefix.
+
+--split-into adds shards. If the backup was taken with --final, the result continues the old deployment: running clients
+accept it, it reads the bucket in place, and it is read-only until you run admin read-only off.
 """
 _RESTORE_EPILOG = """\
 REPOSITORY is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after
@@ -45,10 +52,18 @@ examples:
   durable-streams admin restore /mnt/backups ./data
   durable-streams admin restore s3://backups/streams /var/lib/durable-streams --backup 20261220T055238Z-1234
   durable-streams admin restore /mnt/backups /data --shards 4 --shard 2 --backup 20261220T055238Z-1234
+  durable-streams admin restore /mnt/backups ./data-4 --split-into 4
   durable-streams serve --data-dir ./data
 
 exit codes: 0 success, 1 rejected or corrupt, 2 usage error, or a directory that is not empty or is in use
 """
+_WEBHOOK_ADVICE = (
+    "If the old cluster is still running, set DURABLE_STREAMS_WEBHOOKS_ALLOW=none, or both will call the same webhooks."
+)
+_SWITCH_ADVICE = (
+    "The new deployment starts read-only. Stop all nodes of the old one, and keep their data as the way back.\n"
+    "Then run: durable-streams admin read-only off"
+)
 _VERIFY = """\
 Read every log entry and append in the data directories of stopped nodes, and report their state and any corruption.
 With --bucket, also download and check every object that they refer to. Nothing is changed.
@@ -71,6 +86,7 @@ def configure(parser: CommandParser) -> None:
     )
     parser.add_argument("--node", metavar="NAME", type=parse_node, help="the node's name (default: as in the backup)")
     parser.add_argument("--shards", metavar="N", type=int, help="fail unless the backup has N shards")
+    parser.add_argument("--split-into", metavar="N", type=int, help="create N shards, a multiple of the backup's count")
     parser.add_argument("--shard", metavar="K", type=int, help="restore only shard K, into DIR itself (default: all)")
     _add_bucket_option(parser, "the bucket of the new cluster")
     add_output_option(parser)
@@ -104,49 +120,90 @@ def _restore(options: argparse.Namespace) -> int:
     repository = open_repository(options.repository, os.environ)
     with ProgressBar(sys.stderr.isatty()) as bar, operations.restore_marker(repository, datetime.now(UTC)):
         backup = _select_backup(repository, options.backup)
-        shard_count = len(backup.shards)
-        if options.shards not in (None, shard_count):
+        if options.shards not in (None, len(backup.shards)):
             raise ConfigError(
-                f"backup {backup.id} was taken with --shards {shard_count}, not {options.shards}, and a restore cannot "
-                f"change the shard count. Next step: use --shards {shard_count}, or choose another --backup"
+                f"backup {backup.id} was taken with --shards {len(backup.shards)}, not {options.shards}. Next step: "
+                f"use --shards {len(backup.shards)}, or choose another --backup. To add shards, use --split-into"
             )
-        size = sum(part.size for number, part in enumerate(backup.shards) if options.shard in (None, number))
+        split = _plan_split(repository, backup, options.split_into, bar) if options.split_into is not None else None
         url = options.bucket if has_objects(backup) else None
-        identities = restore(
+        identity, *_ = restore(
             repository,
             backup,
             Path(options.directory),
             options.node,
             SystemRandom().randrange,
-            lambda count: bar.advance(count, size),
+            bar.advance,
             options.shard,
             TargetBucket(url, open_bucket(url, Metrics())) if url else None,
+            split=split,
         )
-    node, cluster = identities[0].node, identities[0].cluster
+    shard_count, is_final = options.split_into or len(backup.shards), split is not None and split.is_final
     if options.output == "json":
-        document = {"backup": backup.id, "directory": options.directory, "node": node, "cluster": cluster}
+        document = {
+            "backup": backup.id,
+            "directory": options.directory,
+            "node": identity.node,
+            "cluster": identity.cluster,
+            "shards": shard_count,
+            "read_only": is_final,
+        }
         sys.stdout.write(json.dumps(document, indent=2) + "\n")
         return EXIT_OK
-    if shard_count == 1:
-        steps = f"It now belongs to cluster {cluster}, with {node} as its only member. Start it with --node {node}."
-    elif options.shard is None:
-        steps = f"Each shard has {node} as its only member. Start it with --node {node} --shards {shard_count}."
-    else:
-        steps = (
-            f"It holds shard {options.shard}, with {node} as its only member. Restore the other shards with --backup "
-            f"{backup.id}.\nStart it with --node {node} --shards {shard_count} --shard {options.shard}"
-            f"{' and --directory' if options.shard else ''}."
-        )
+    steps = _describe_start(backup, identity, shard_count, options.shard)
     if url:
-        steps += f"\nIts old data is in the bucket, under a new prefix. Start every node with --bucket {url}."
+        prefix = "the old deployment's prefix for now" if is_final else "a new prefix"
+        steps += f"\nIts old data is in the bucket, under {prefix}. Start every node with --bucket {url}."
     sys.stdout.write(
         f"Restored backup {backup.id} of cluster {backup.cluster}, taken at {backup.taken_at}, to "
         f"{options.directory}.\n{steps}\n"
         "Then start other nodes on new directories, with --join and its peer address.\n"
-        "If the old cluster is still running, set DURABLE_STREAMS_WEBHOOKS_ALLOW=none, or both will call the same "
-        "webhooks.\n"
+        f"{_SWITCH_ADVICE if is_final else _WEBHOOK_ADVICE}\n"
     )
     return EXIT_OK
+
+
+def _describe_start(backup: Manifest, identity: StoredIdentity, shard_count: int, shard: int | None) -> str:
+    node, cluster = identity.node, identity.cluster
+    if shard_count == 1:
+        return f"It now belongs to cluster {cluster}, with {node} as its only member. Start it with --node {node}."
+    if shard is None:
+        return f"Each shard has {node} as its only member. Start it with --node {node} --shards {shard_count}."
+    return (
+        f"It holds shard {shard}, with {node} as its only member. Restore the other shards with --backup "
+        f"{backup.id}.\nStart it with --node {node} --shards {shard_count} --shard {shard}"
+        f"{' and --directory' if shard else ''}."
+    )
+
+
+def _plan_split(repository: Repository, backup: Manifest, shard_count: int, bar: ProgressBar) -> Split:
+    """Validate ``--split-into``, and warn if the result cannot replace the deployment that was backed up."""
+    old_count = len(backup.shards)
+    if shard_count % old_count or not old_count < shard_count <= MAX_SHARDS:
+        raise ConfigError(
+            f"--split-into is {shard_count}, but must be a larger multiple of the backup's shard count, which is "
+            f"{old_count}, and at most {MAX_SHARDS}. To keep the shard count, omit --split-into"
+        )
+    siblings = [other for other in operations.list_backups(repository).backups if other.cluster == backup.cluster]
+    # A later backup that is not final proves that the deployment has been unsealed since.
+    history = operations.sort_by_age([backup, *siblings])
+    is_final = all(other.is_final for other in history[history.index(backup) :])
+    if not is_final:
+        problem = "is outdated, because its deployment was unsealed" if backup.is_final else "is not final"
+        sys.stderr.write(
+            f"durable-streams: warning: backup {backup.id} {problem}. The result lacks all later writes, and running "
+            "clients refuse it. To replace a running deployment, use admin backup create --final.\n"
+        )
+    copied_bytes: Counter[int] = Counter()
+
+    def on_copy(shard: int, count: int) -> None:
+        if shard not in copied_bytes:
+            bar.clear()
+            sys.stderr.write(f"Creating shard {shard} of {shard_count}.\n")
+        copied_bytes[shard] += count
+        bar.show(None, f"{copied_bytes[shard] / 1e6:.1f} MB copied")
+
+    return Split(shard_count, is_final, SPLIT_HOOKS, on_copy)
 
 
 def _select_backup(repository: Repository, backup_id: str | None) -> Manifest:

@@ -177,7 +177,7 @@ class Config(ServerConfig):
         "shards",
         int_between(1, MAX_SHARDS),
         "1",
-        "number of shards, each an independent Raft group; cannot be changed later",
+        "number of shards, each an independent Raft group; admin restore --split-into increases it",
     )
     assigned_shard: int | None = CLUSTER.flag(
         "shard",

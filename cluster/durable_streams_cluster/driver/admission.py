@@ -38,11 +38,13 @@ from durable_streams_cluster.streams.outcomes import (
     DeferredByHold,
     ForkPending,
     QuotaExceeded,
+    ReadOnly,
     RetryableRejection,
     SlotNotOwned,
     WouldStoreData,
 )
 from durable_streams_cluster.streams.recovery import is_allowed_while_recovering
+from durable_streams_cluster.streams.write_mode import check_writable
 
 PendingWrite: TypeAlias = tuple[WriteFuture, int]
 """The driver's write token: the future of the outcome, and the admitted size in bytes."""
@@ -109,12 +111,15 @@ class Admission:
             Overloaded: Too much is in flight, or the store is stalled.
             StorageFull: The disk is almost full and the command would consume space.
             StorageError: The store cannot be read.
-            Unavailable: The shard has not finished its unsafe recovery.
+            Unavailable: The shard is read-only, or has not finished its unsafe recovery.
         """
         if (encoded_bytes := estimate_size(command)) > MAX_COMMAND_BYTES:
             rule = f"needs a log entry of {encoded_bytes} bytes, but the limit is {MAX_COMMAND_BYTES} bytes"
             raise BadRequest("body", rule, TOO_LARGE)
-        if self._replica.store.committed.applied.group.is_recovering and not is_allowed_while_recovering(command):
+        state = self._replica.store.committed.applied.group
+        if state.is_read_only and (rejection := check_writable(state, command)):
+            raise refusal_to_error(rejection)
+        if state.is_recovering and not is_allowed_while_recovering(command):
             raise Unavailable(_RECOVERING)
         if self.is_stalled and not is_urgent(command):
             raise Overloaded("the store is in a write stall; nothing was stored")
@@ -226,6 +231,8 @@ def refusal_to_error(rejection: RetryableRejection) -> ClusterError:
             )
         case DeferredByHold():
             return BackupInProgress("a backup is taking its checkpoints; nothing was stored")
+        case ReadOnly():
+            return Unavailable("this deployment is read-only for maintenance; nothing was stored")
         case WouldStoreData():
             return StorageFull(DISK_FULL_MESSAGE)
         case _:

@@ -141,6 +141,11 @@ class GroupHandle:
         return self._replica.is_active_leader and not self.is_awaiting_slots
 
     @property
+    def is_writable_leader(self) -> bool:
+        """Whether this node is the active leader of a shard that is not read-only, and so may do background work."""
+        return self.is_active_leader and not self.view.applied.group.is_read_only
+
+    @property
     def is_sole_voter(self) -> bool:
         """Whether this node is the only voter, so that reads need no quorum check."""
         return self._replica.is_sole_voter

@@ -24,10 +24,17 @@ class ClusterTime:
         self._base_ms = base_ms
         self._monotonic_ms = now.monotonic_ms
         self._reported_ms = 0
+        self.is_paused = False
+        """Whether the time stands still. It does on a read-only shard, where no writer can renew a TTL or a lease."""
 
     def at(self, now: Now) -> int:
         """Return the cluster time at ``now``, in milliseconds."""
-        return self._base_ms + max(0, now.monotonic_ms - self._monotonic_ms)
+        return self._base_ms if self.is_paused else self._base_ms + max(0, now.monotonic_ms - self._monotonic_ms)
+
+    def set_paused(self, is_paused: bool, now: Now) -> None:
+        """Stop or resume the clock at ``now``."""
+        self.reset(self.at(now), now)
+        self.is_paused = is_paused
 
     def reset(self, base_ms: int, now: Now) -> None:
         """Set the cluster time at ``now`` to ``base_ms``."""

@@ -325,6 +325,8 @@ class Replica(Generic[W, R]):
             self._install(effects, ready, snapshot, now)
         if ready is not None:
             self._handle_ready(effects, ready, can_apply=not deferred)
+        if (is_read_only := self.store.applied.group.is_read_only) != self.time.is_paused:
+            self.time.set_paused(is_read_only, now)
         if self._applier.hashes.has_pending:
             self._consistency.check(self._applier.hashes, effects)
         if self.conf_changes.completions:

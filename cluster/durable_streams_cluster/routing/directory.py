@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.storage.data_dir import SPLIT_ADVICE
 from durable_streams_proto.slots import SlotMap, SlotRange
 
 
@@ -141,10 +142,9 @@ def build_mismatch_error(stored_shard: int, stored_count: int, shard: int, shard
     stored_flags = f"with --shards {stored_count} --shard {stored_shard}"
     stored, configured = _describe(stored_shard, stored_count), _describe(shard, shard_count)
     return ConfigError(
-        f"this node's data was created as {stored}, but the node is configured as {configured}. The shard count and "
-        f"the shard number cannot be changed. Next step: start the node "
-        f"{stored_flags if stored_count > 1 else 'without --shards'}, or create a new cluster with new data "
-        "directories"
+        f"this node's data was created as {stored}, but the node is configured as {configured}. Next step: start the "
+        f"node {stored_flags if stored_count > 1 else 'without --shards'}, or create a new cluster with new data "
+        f"directories. {SPLIT_ADVICE}"
     )
 
 

@@ -52,7 +52,7 @@ class BackgroundTasks:
             streams: The stream service of this node.
             end_live_reads: Closes all reads that wait for new data, so that their clients reconnect to another node.
             tasks: Tasks that every node runs until they are cancelled, by name.
-            leader_tasks: Tasks that the active leader calls once per second, by name.
+            leader_tasks: Tasks that the active leader calls once per second unless the shard is read-only, by name.
         """
         self._group = group
         self._streams = streams
@@ -111,7 +111,7 @@ class BackgroundTasks:
     async def _run_on_leader(self, task: Task) -> None:
         while True:
             await asyncio.sleep(INTERVAL_S)
-            if self._group.is_active_leader:
+            if self._group.is_writable_leader:
                 await task()
 
     async def expire_streams(self) -> None:

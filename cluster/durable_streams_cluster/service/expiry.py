@@ -211,10 +211,11 @@ class ExpiryManager:
             StorageError: The store cannot be read.
         """
         ref = self._view.find(path)
+        slot = ref.slot if ref is not None else self._view.slot_of(path)
+        if (rejection := ownership.check_slot(self._view.applied.group, slot)) is not None:
+            raise refusal_to_error(rejection)
         meta = self._view.meta(ref) if ref is not None else None
         if ref is None or meta is None:
-            if (rejection := ownership.check_ownership(self._view, path)) is not None:
-                raise refusal_to_error(rejection)
             return NotFound()
         return SoftDeleted() if meta.deleted else (ref, meta)
 
@@ -279,7 +280,9 @@ class ExpiryManager:
         leader_since_ms = self._group.leader_since_ms
         is_in_grace_period = cluster_ms - leader_since_ms < NEW_LEADER_GRACE_MS
         last_touched_before_term = meta.touched_at < leader_since_ms
-        if is_in_grace_period and last_touched_before_term:
+        # The grace period never ends on a read-only shard, whose cluster time stands still. Wall time does not.
+        ignores_grace_period = meta.ttl_s is None and self._view.applied.group.is_read_only
+        if is_in_grace_period and last_touched_before_term and not ignores_grace_period:
             return False
         renewed_at = self._renewed.get(ref, 0)
         # The former leader's in-memory renewals are lost. They were at most a tenth of the TTL later than touched_at

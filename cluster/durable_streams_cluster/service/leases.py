@@ -93,7 +93,7 @@ class LeaseManager:
         self._term = None
         while True:
             has_more = False
-            if not self._group.is_active_leader:
+            if not self._group.is_writable_leader:
                 self._reset(None)
             elif self._term != self._group.term:
                 await self._begin_term()
@@ -104,7 +104,7 @@ class LeaseManager:
 
     @property
     def _is_leading(self) -> bool:
-        return self._group.is_active_leader and self._term == self._group.term
+        return self._group.is_writable_leader and self._term == self._group.term
 
     def _reset(self, term: Term | None) -> None:
         self._term = term

@@ -177,7 +177,7 @@ class Packer:
     @property
     def _can_pack(self) -> bool:
         # A block takes space before its records are reclaimed, and the disk reserve must remain for deletions.
-        return self._group.is_active_leader and self._group.disk_pressure < DiskPressure.HIGH
+        return self._group.is_writable_leader and self._group.disk_pressure < DiskPressure.HIGH
 
     async def run_round(self) -> None:
         """Pack one block per stream in successive batches of streams, until a batch has nothing to pack."""

@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.work_queue import WorkQueue
+from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.scan import run_slices
-from durable_streams_cluster.streams import forks, read, retention, seek
+from durable_streams_cluster.streams import forks, ownership, read, retention, seek
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import ChunkedRecord, Record, limit_records
 
@@ -129,6 +130,7 @@ class SegmentServer:
 
         Raises:
             Unavailable: This replica lacks the segment and cannot confirm that it is up to date.
+            WrongShard: The segment belongs to another shard.
             ClusterError: See ``ColdReader.run``.
         """
         try:
@@ -150,6 +152,8 @@ class SegmentServer:
     def _find_segment(self, query: Query) -> StreamMeta | None:
         """Return the ancestor's metadata with head and tail narrowed to the segment, or None if records are missing."""
         segment, head = query.segment, query.head
+        if (rejection := ownership.check_slot(self._view.group_state(), segment.ref.slot)) is not None:
+            raise refusal_to_error(rejection)
         meta = self._view.meta(segment.ref)
         if meta is None or meta.tail < segment.hi or meta.offset_at(segment.hi).generation != query.generation:
             return None

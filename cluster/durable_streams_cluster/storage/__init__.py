@@ -9,6 +9,7 @@ Replicated state:
     ``stream_store``: stages the state machine's writes (a ``streams.view.StreamView``).
     ``stream_reader``: cached reads of committed streams.
     ``snapshot``: snapshot export, and removal of the state that a snapshot replaced.
+    ``split``: derives the state of a new shard from that of its parent.
 
 Bucket:
     ``bucket``: the interface, and the encryption of blocks. ``object_store`` implements the interface.

@@ -47,6 +47,7 @@ ERASED_FILE: Final = "erased"
 """The file that records the last complete erasure cycle."""
 METADATA_FILES: Final = ("format", "identity", "synced-batch")
 """The files that a data directory needs in addition to the RocksDB database."""
+SPLIT_ADVICE: Final = "To add shards, use admin backup create --final and admin restore --split-into"
 
 _SHARD_DIR: Final = re.compile(r"shard-[0-9]+-of-([0-9]+)")
 _COMMENT: Final = "Data directory of a durable-streams-cluster node. Do not edit."
@@ -173,8 +174,8 @@ def check_shard_count(root: Path, shards: int, *, is_one_process: bool = False) 
     if others := counts - {shards}:
         stored = max(others)
         raise ConfigError(
-            f"the data directory {root} was created with --shards {stored}, not {shards}, and the shard count cannot "
-            f"be changed. Next step: start with --shards {stored}, or use a new --data-dir"
+            f"the data directory {root} was created with --shards {stored}, not {shards}. Next step: start with "
+            f"--shards {stored}, or use a new --data-dir. {SPLIT_ADVICE}"
         )
     if shards > 1 and is_one_process and counts:
         raise ConfigError(
@@ -183,8 +184,8 @@ def check_shard_count(root: Path, shards: int, *, is_one_process: bool = False) 
         )
     if shards > 1 and not is_one_process and any(name in METADATA_FILES for name in names):
         raise ConfigError(
-            f"the data directory {root} holds one shard, not {shards}, and the shard count cannot be changed. Next "
-            "step: start with --shards 1, or use a new --data-dir. If it was created with --shard, pass that again"
+            f"the data directory {root} holds one shard, not {shards}. Next step: start with --shards 1, or use a new "
+            f"--data-dir. If it was created with --shard, pass that again. {SPLIT_ADVICE}"
         )
 
 

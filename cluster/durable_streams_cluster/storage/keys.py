@@ -48,7 +48,7 @@ Column family DATA:
 The compacted prefix of a stream is stored under its own stream ID and has only ``R`` keys (``streams.compaction``).
 
 ``slot`` is the slot number (u16) followed by ``slot_epoch`` (u32), the epoch of the slot's assignment to this shard.
-Slots do not move between shards, so the slot epoch is always 0 (docs/design/sharding.md#prepared-for-moving-slots).
+A slot only ever moves to a new shard (docs/design/sharding.md#splitting-shards), so the slot epoch is always 0.
 
 ``epoch`` is the install epoch. An incoming snapshot is written under a new epoch and becomes visible atomically when
 that epoch becomes the current one.
@@ -139,6 +139,29 @@ def _epoch_offset(key: bytes) -> int | None:
             return len(key) - 4
         case _:
             return None
+
+
+def slot_in(key: bytes, value: bytes) -> int | None:
+    """Return the slot that a DATA pair belongs to, or None if it describes the group as a whole."""
+    match key[:1]:
+        case b"S":
+            field = key[1:3]
+        case b"T" | b"F" | b"J" | b"U" | b"P":
+            field = key[5:7]
+        case b"W" | b"X":
+            field = key[9:11]
+        case b"Q":
+            field = key[13:15]
+        case b"L":
+            field = value[:2]
+        case _:
+            return None
+    return int.from_bytes(field, "big")
+
+
+def slot_start(slot: int) -> bytes:
+    """Return the lower bound of the ``S`` keys in ``slot``, which is above those of all lower slots."""
+    return b"S" + slot.to_bytes(2, "big")
 
 
 def session(run_id: int) -> bytes:

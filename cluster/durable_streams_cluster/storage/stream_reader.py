@@ -191,9 +191,9 @@ class StreamReader:
         return meta
 
     def find_live(self, path: str) -> tuple[StreamRef, StreamMeta] | None:
-        """Return the stream at ``path`` with its metadata, or None if there is none or it is soft-deleted."""
+        """Return the stream at ``path`` with its metadata, or None if it is missing, soft-deleted or not owned."""
         ref = self.find(path)
-        meta = self.meta(ref) if ref is not None else None
+        meta = self.meta(ref) if ref is not None and self.applied.group.owns(ref.slot) else None
         return None if ref is None or meta is None or meta.deleted else (ref, meta)
 
     def user_metadata(self, ref: StreamRef) -> UserMetadata | None:

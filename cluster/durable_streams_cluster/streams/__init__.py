@@ -14,7 +14,7 @@ Modules:
     ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: rules by topic.
     ``packing``, ``blocks``: the replacement of old records with compressed blocks, and their format.
     ``offloading``, ``objects``: the move of old data to the bucket, and the description of what is there.
-    ``ownership``: the slots that this group serves as a shard.
+    ``ownership``, ``write_mode``: the slots that this group serves as a shard, and whether it accepts writes.
     ``intents``, ``pins``, ``holds``: forks whose source is on another shard, and their pause during a backup.
     ``recovery``: the state after a restore or an unsafe recovery, and the repair of pins.
     ``read``, ``seek``, ``json_mode``: also used by reads, which do not go through the log.

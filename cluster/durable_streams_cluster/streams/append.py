@@ -10,7 +10,7 @@ from itertools import accumulate
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams import intents, leases, ownership, producers, retention, usage
+from durable_streams_cluster.streams import intents, leases, ownership, producers, retention, usage, write_mode
 from durable_streams_cluster.streams.commands import Append, Producer, Stamp
 from durable_streams_cluster.streams.generations import needs_new_generation, start_generation
 from durable_streams_cluster.streams.metadata import ClosingBatch, StreamMeta, StreamRef, content_types_match
@@ -46,12 +46,14 @@ def apply_appends(
     Returns:
         One outcome per command, and the writes to store. There are no writes if no append was accepted.
     """
-    ref = view.find(commands[0].path)
+    path, group = commands[0].path, view.group_state()
+    ref = view.find(path)
+    slot = ref.slot if ref is not None else view.slot_of(path)
+    if rejection := ownership.check_slot(group, slot) or write_mode.check_writable(group, commands[0]):
+        return [rejection] * len(commands), []
     meta = view.meta(ref) if ref is not None else None
     if ref is None or meta is None:
-        path = commands[0].path
-        rejection = ownership.check_ownership(view, path) or intents.check_path(view, path) or NotFound()
-        return [rejection for _ in commands], []
+        return [intents.check_path(view, path) or NotFound()] * len(commands), []
     if meta.deleted:
         return [intents.check_path(view, meta.path) or SoftDeleted() for _ in commands], []
     outcomes: list[Outcome | RetryableRejection] = []
@@ -71,8 +73,8 @@ def apply_appends(
             continue
         has_accepted = True
         if body:
-            if not bodies and needs_new_generation(view.group_state(), meta):
-                meta, group = start_generation(view.group_state(), meta)
+            if not bodies and needs_new_generation(group, meta):
+                meta, group = start_generation(group, meta)
                 writes.append(PutGroup(group))
             bodies.append(body)
             added_bytes += len(body)

@@ -8,6 +8,7 @@ To add a command, follow "Add a write command" in CONTRIBUTING.md.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 import msgspec
@@ -342,6 +343,23 @@ class AssignSlots(msgspec.Struct, frozen=True, array_like=True, tag=29):
     """Empty, because the command concerns no stream."""
 
 
+class WriteMode(Enum):
+    """Whether a shard accepts writes (see ``write_mode``). The values are part of the stored format."""
+
+    WRITABLE = "writable"
+    READ_ONLY = "read-only"
+    SEALED = "sealed"
+    """Read-only since a final backup, from which another deployment may have continued."""
+
+
+class SetWriteMode(msgspec.Struct, frozen=True, array_like=True, tag=71):
+    """Change the shard's write mode. A sealed shard ignores the command unless ``unseal`` is set."""
+
+    mode: WriteMode
+    unseal: bool = False
+    path: ClassVar[str] = ""
+
+
 class Unpin(msgspec.Struct, frozen=True, array_like=True, tag=40):
     """Remove the pin that the fork ``fork_ref`` has on the source at ``path``."""
 
@@ -468,6 +486,7 @@ InternalCommand = (
     | Pack
     | BucketCommand
     | AssignSlots
+    | SetWriteMode
     | Pin
     | Unpin
     | ConfirmPin
@@ -524,6 +543,8 @@ class CommandProperties(msgspec.Struct, Generic[C], frozen=True, kw_only=True):
     """Whether a write command may free up quota or delete its stream."""
     is_recovery_step: bool = False
     """Whether a shard may propose the command before it has finished its unsafe recovery."""
+    is_allowed_while_read_only: bool = False
+    """Whether a read-only shard applies the command, because reads, backups or its startup need it."""
     node_only_fields: tuple[str, ...] = ()
     """The fields that a gateway must leave at None or False."""
 
@@ -586,8 +607,8 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         node_only_fields=("quota",),
     ),
     ExpireLease: CommandProperties[ExpireLease](other_bytes=_holder_bytes, is_urgent=_always),
-    Touch: CommandProperties[Touch](),
-    Expire: CommandProperties[Expire](is_expensive_to_apply=_always),
+    Touch: CommandProperties[Touch](is_allowed_while_read_only=True),
+    Expire: CommandProperties[Expire](is_expensive_to_apply=_always, is_allowed_while_read_only=True),
     RescheduleExpiry: CommandProperties[RescheduleExpiry](),
     Trim: CommandProperties[Trim](
         is_expensive_to_apply=_always, is_destructive=_always, removes_data=True, node_only_fields=("stream_id",)
@@ -604,15 +625,16 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
     RepairObject: CommandProperties[RepairObject](),
     ForgetObject: CommandProperties[ForgetObject](),
     FinishSweep: CommandProperties[FinishSweep](),
-    AssignSlots: CommandProperties[AssignSlots](is_recovery_step=True),
+    AssignSlots: CommandProperties[AssignSlots](is_recovery_step=True, is_allowed_while_read_only=True),
+    SetWriteMode: CommandProperties[SetWriteMode](is_recovery_step=True, is_allowed_while_read_only=True),
     Pin: CommandProperties[Pin](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
     Unpin: CommandProperties[Unpin](is_expensive_to_apply=_always),
     ConfirmPin: CommandProperties[ConfirmPin](),
     ConfirmUnpin: CommandProperties[ConfirmUnpin](),
     CompleteFork: CommandProperties[CompleteFork](other_bytes=_encoded_bytes, is_expensive_to_apply=_always),
     AbortFork: CommandProperties[AbortFork](),
-    Hold: CommandProperties[Hold](),
-    Release: CommandProperties[Release](),
+    Hold: CommandProperties[Hold](is_allowed_while_read_only=True),
+    Release: CommandProperties[Release](is_allowed_while_read_only=True),
     Purge: CommandProperties[Purge](),
     RestorePin: CommandProperties[RestorePin](is_recovery_step=True),
     ReauditPin: CommandProperties[ReauditPin](is_recovery_step=True),

@@ -67,4 +67,9 @@ def skip_lost_generations(state: GroupState, jitter: int) -> GroupState:
     if floor + MAX_LOST_GENERATIONS > MAX_OFFSET_PART:
         raise ValueError(f"cannot recover: offset generations are exhausted at generation {state.generation_floor}")
     next_stream_id = state.next_stream_id + (floor - state.generation_floor if state.shard_count > 1 else 0)
-    return replace(state, next_stream_id=next_stream_id, generation_floor=floor, highest_lost_generation=floor)
+    return mark_lost(replace(state, next_stream_id=next_stream_id), floor)
+
+
+def mark_lost(state: GroupState, floor: int) -> GroupState:
+    """Return the state in which no generation and no fencing token up to ``floor`` is issued again."""
+    return replace(state, generation_floor=floor, highest_lost_generation=floor, fencing_floor=floor)

@@ -95,3 +95,5 @@ class BucketState(msgspec.Struct, frozen=True, array_like=True):
     """The start time of the last complete sweep."""
     rewritten_purge: int = 0
     """The number of the last purge for which all cut blocks have been rewritten."""
+    old_prefixes: tuple[str, ...] = ()
+    """The prefixes from which the group has inherited objects when it last changed its prefix."""

@@ -21,7 +21,7 @@ from durable_streams_cluster.streams.commands import (
     Stamp,
 )
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
-from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent
+from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, PrefixClaim
 from durable_streams_cluster.streams.view import (
     ChunkedRecord,
     DropObject,
@@ -139,9 +139,21 @@ def _claim_prefix(state: BucketState, command: ClaimPrefix) -> list[Write]:
     if command.previous != state.claim:
         return []
     if command.claim.prefix != state.claim.prefix:
-        # Skip a number, so that no object under the previous prefix can gain references.
-        state = replace(state, last_object=state.last_object + 1, inherited_objects=state.live_objects, swept_wall_ms=0)
+        return [PutBucketState(change_prefix(state, command.claim))]
     return [PutBucketState(replace(state, claim=command.claim))]
+
+
+def change_prefix(state: BucketState, claim: PrefixClaim) -> BucketState:
+    """Return the state of a group that has claimed a new prefix, and therefore inherits all its live objects."""
+    still_needed = state.old_prefixes if state.inherited_objects else ()
+    return replace(
+        state,
+        claim=claim,
+        last_object=state.last_object + 1,  # Skip a number, so that no object under an old prefix can gain references.
+        inherited_objects=state.live_objects,
+        swept_wall_ms=0,
+        old_prefixes=(*still_needed, state.claim.prefix) if state.claim.prefix else (),
+    )
 
 
 def _offload(view: StreamView, state: BucketState, command: Offload) -> list[Write]:

@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from durable_streams_cluster.streams.commands import Pin, Unpin
+from durable_streams_cluster.streams.commands import Pin, Unpin, WriteMode
 from durable_streams_cluster.streams.metadata import ForkOrigin
 from durable_streams_cluster.streams.offsets import Offset
 
@@ -98,6 +98,12 @@ class Released(Updated, frozen=True):
     """The backup no longer holds the shard. ``was_held`` is true if it did without interruption until now."""
 
     was_held: bool
+
+
+class WriteModeSet(Updated, frozen=True):
+    """The shard's write mode is ``mode``. It differs from the requested one if the shard stays sealed."""
+
+    mode: WriteMode
 
 
 class SlotsAssigned(msgspec.Struct, frozen=True):
@@ -231,6 +237,10 @@ class SlotNotOwned(RetryableRejection, frozen=True):
 
     slot: int
     shard: int
+
+
+class ReadOnly(RetryableRejection, frozen=True):
+    """The shard is read-only or sealed."""
 
 
 class WouldStoreData(RetryableRejection, frozen=True):

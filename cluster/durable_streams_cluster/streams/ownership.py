@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams.commands import AssignSlots
+from durable_streams_cluster.streams.commands import AssignSlots, Command, ConfirmUnpin, Offload
 from durable_streams_cluster.streams.outcomes import SlotNotOwned, SlotsAssigned, SlotsConflict
 from durable_streams_cluster.streams.view import GroupState, PutGroup, StreamView, Write
 
@@ -20,10 +20,20 @@ def assign_slots(state: GroupState, command: AssignSlots) -> tuple[SlotsAssigned
     return SlotsAssigned(), (PutGroup(assigned),)
 
 
-def check_ownership(view: StreamView, path: str) -> SlotNotOwned | None:
-    """Return the rejection if ``path`` belongs to another shard.
-
-    A group stores streams only in its own slots, so a caller that has found the stream can skip this check.
-    """
-    state, slot = view.group_state(), view.slot_of(path)
+def check_slot(state: GroupState, slot: int) -> SlotNotOwned | None:
+    """Return the rejection if ``slot`` belongs to another shard, whether or not this shard stores data in it."""
     return None if state.owns(slot) else SlotNotOwned(slot, state.shard)
+
+
+def check_ownership(view: StreamView, path: str) -> SlotNotOwned | None:
+    """Return the rejection if ``path`` belongs to another shard."""
+    return check_slot(view.group_state(), view.slot_of(path))
+
+
+def check_command(view: StreamView, command: Command) -> SlotNotOwned | None:
+    """Return the rejection if the command concerns a stream of another shard."""
+    if isinstance(command, Offload):
+        return check_slot(view.group_state(), command.extent.block.ref.slot)
+    if isinstance(command, ConfirmUnpin):
+        return check_slot(view.group_state(), command.fork_ref.slot)
+    return check_ownership(view, command.path) if command.path else None

@@ -18,13 +18,15 @@ from durable_streams_cluster.streams.commands import (
     ReauditPin,
     RestorePin,
     Stamp,
+    WriteMode,
 )
 from durable_streams_cluster.streams.generations import (
     MAX_LOST_GENERATIONS,
+    mark_lost,
     raise_generation_floor,
     skip_lost_generations,
 )
-from durable_streams_cluster.streams.metadata import ForkOrigin
+from durable_streams_cluster.streams.metadata import ForkOrigin, StreamMeta
 from durable_streams_cluster.streams.outcomes import DeferredByHold, Updated
 from durable_streams_cluster.streams.view import ForkPin, GroupState, PutGroup, PutPin, StreamView, Write
 from durable_streams_proto.slots import DIRECTORY_SLOT, slot_of
@@ -36,12 +38,27 @@ class RestorePoint(NamedTuple):
     backup_id: str
     generation_floor: int
     """The highest generation floor of all shards in the backup."""
+    next_stream_id: int = 1
+    """The highest ``GroupState.next_stream_id`` of all shards. A split gives their ID sequences to other shards."""
+    predecessor: str = ""
+    """The ID of the sealed deployment that this one continues. Empty unless a final backup is being split."""
 
 
 def restore_group(state: GroupState, point: RestorePoint, jitter: int) -> GroupState:
     """Return the state of a group that is restored from a backup. See ``skip_lost_generations`` for ``jitter``."""
-    state = skip_lost_generations(raise_generation_floor(state, point.generation_floor), jitter)
-    return replace(state, holds=(), restored_from=point.backup_id, deployment="")
+    restored = replace(
+        raise_generation_floor(state, point.generation_floor),
+        next_stream_id=max(state.next_stream_id, point.next_stream_id),
+        holds=(),
+        restored_from=point.backup_id,
+        deployment="",
+    )
+    # A final backup has lost nothing. But its deployment may be unsealed, and must not issue this one's offsets then.
+    restored = skip_lost_generations(restored, jitter)
+    if not point.predecessor:
+        return replace(restored, write_mode=WriteMode.WRITABLE, origin="")
+    origin = state.origin or point.predecessor
+    return replace(restored, write_mode=WriteMode.READ_ONLY, origin=origin, fencing_floor=state.fencing_floor)
 
 
 def recover_group(state: GroupState, jitter: int) -> GroupState:
@@ -78,7 +95,13 @@ def pin_of(view: StreamView, path: str) -> RestorePin | None:
     meta = view.meta(ref) if ref is not None else None
     if ref is None or meta is None or meta.parent is None or view.group_state().owns(meta.parent.ref.slot):
         return None
-    origin = ForkOrigin(
+    return RestorePin(ref, path, origin_of(meta))
+
+
+def origin_of(meta: StreamMeta) -> ForkOrigin:
+    """Return the origin to store in a new pin for an existing fork."""
+    assert meta.parent is not None
+    return ForkOrigin(
         parent=meta.parent,
         content_type=meta.content_type,
         ttl_s=meta.ttl_s,
@@ -88,7 +111,6 @@ def pin_of(view: StreamView, path: str) -> RestorePin | None:
         head=min(meta.head, meta.own_start),
         appended_wall_ms=meta.appended_wall_ms,
     )
-    return RestorePin(ref, path, origin)
 
 
 def restore_pin(
@@ -116,6 +138,4 @@ def finish_recovery(state: GroupState, command: FinishRecovery) -> tuple[Updated
     if not state.is_recovering:
         return Updated(), ()
     floor = max(state.generation_floor, command.generation_floor)
-    return Updated(), (
-        PutGroup(replace(state, generation_floor=floor, highest_lost_generation=floor, is_recovering=False)),
-    )
+    return Updated(), (PutGroup(replace(mark_lost(state, floor), is_recovering=False)),)

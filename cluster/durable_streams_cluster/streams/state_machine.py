@@ -29,6 +29,7 @@ from durable_streams_cluster.streams import (
     recovery,
     retention,
     usage,
+    write_mode,
 )
 from durable_streams_cluster.streams.commands import (
     AbortFork,
@@ -55,6 +56,7 @@ from durable_streams_cluster.streams.commands import (
     ReplaceMetadata,
     RescheduleExpiry,
     RestorePin,
+    SetWriteMode,
     Stamp,
     Touch,
     Trim,
@@ -117,10 +119,10 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
     if isinstance(command, Append):
         outcomes, writes = append.apply_appends(view, (command,), stamp)
         return Applied(outcomes[0], writes, (command.path,) if writes else ())
-    if isinstance(command, WriteCommand) and (
-        rejection := ownership.check_ownership(view, command.path) or intents.check_path(view, command.path)
-    ):
+    if rejection := ownership.check_command(view, command) or write_mode.check_writable(view.group_state(), command):
         return Applied(rejection)
+    if isinstance(command, WriteCommand) and (pending := intents.check_path(view, command.path)):
+        return Applied(pending)
     if isinstance(command, BucketCommand):
         return Applied(Updated(), offloading.apply_command(view, command, stamp))
     match command:
@@ -150,12 +152,9 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
 
 def _apply_across_shards(
     view: StreamView,
-    command: Pin | Unpin | ConfirmPin | ConfirmUnpin | CompleteFork | AbortFork | Hold | Release | Purge,
+    command: Pin | Unpin | ConfirmPin | ConfirmUnpin | CompleteFork | AbortFork | Hold | Release | Purge | SetWriteMode,
     stamp: Stamp,
 ) -> Applied:
-    # A shard that answered an Unpin for a slot of another would make the sender drop it from its outbox.
-    if isinstance(command, Pin | Unpin) and (rejection := ownership.check_ownership(view, command.path)):
-        return Applied(rejection)
     match command:
         case Pin():
             return Applied(*pins.pin(view, command, stamp))
@@ -171,6 +170,8 @@ def _apply_across_shards(
             return Applied(*holds.hold(view.group_state(), command, stamp))
         case Release():
             return Applied(*holds.release(view.group_state(), command))
+        case SetWriteMode():
+            return Applied(*write_mode.set_write_mode(view.group_state(), command))
         case Purge():
             state = view.group_state()
             return Applied(Updated(), (PutGroup(replace(state, last_purge=max(state.last_purge, command.number))),))

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
-from durable_streams_cluster.streams.commands import Create, Pin, Unpin
+from durable_streams_cluster.streams.commands import Create, Pin, Unpin, WriteMode
 from durable_streams_cluster.streams.metadata import ForkOrigin, ForkParent, StreamMeta, StreamRef
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
@@ -23,6 +23,7 @@ from durable_streams_proto.slots import DIRECTORY_SLOT, MAX_SHARDS, SlotRange
 
 _RECORD_OVERHEAD_BYTES = 160
 _BOUNDARY_BYTES = 40
+_WRITABLE = WriteMode.WRITABLE  # Looking up an enum member is slow, and every append needs this one.
 
 
 class BackupHold(msgspec.Struct, frozen=True, array_like=True):
@@ -85,12 +86,25 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     """The ID of the deployment in which a shard other than shard 0 has registered. A restore clears it."""
     last_purge: int = 0
     """The number of the last purge. A member that has not completed it starts an erasure cycle."""
+    write_mode: WriteMode = WriteMode.WRITABLE
+    origin: str = ""
+    """The ID that clients pin, if the deployment continues another one after a split. Otherwise they pin its own."""
+    fencing_floor: int = 0
+    """An upper bound on the subscriptions' fencing tokens that were lost in a restore or an unsafe recovery."""
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether the shard rejects writes, because it is read-only or sealed."""
+        return self.write_mode is not _WRITABLE
 
     def owns(self, slot: int) -> bool:
         """Return whether this group serves the streams in ``slot``."""
         if self.shard_count == 1 or slot == DIRECTORY_SLOT:
             return self.shard == 0
-        return any(owned.start <= slot < owned.end for owned in self.slots)
+        for owned in self.slots:  # noqa: SIM110 (every request calls this, and a generator is slower)
+            if owned.start <= slot < owned.end:
+                return True
+        return False
 
     def next_number(self, floor: int) -> int:
         """Return the lowest number above ``floor`` that no other shard can allocate, for a stream ID or generation."""

@@ -219,8 +219,10 @@ def test_failed_upload_resumes_under_same_prefix(original: Deployment, tmp_path:
     (backup,), progress = operations.list_backups(repository).backups, list[int]()
     target = TargetBucket(str(tmp_path), bucket)
     with pytest.raises(Unavailable, match="the bucket returned damaged content"):
-        restore(repository, backup, data, None, SystemRandom().randrange, lambda _: None, None, target)
-    (identity,) = restore(repository, backup, data, None, SystemRandom().randrange, progress.append, None, target)
+        restore(repository, backup, data, None, SystemRandom().randrange, lambda *_: None, None, target)
+    (identity,) = restore(
+        repository, backup, data, None, SystemRandom().randrange, lambda count, _: progress.append(count), None, target
+    )
     first, second = (row.path for row in inspect_data_dir(data).objects)
     assert bucket.uploaded == [first, second, second]
     assert sum(progress) == backup.size

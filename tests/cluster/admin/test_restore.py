@@ -74,7 +74,7 @@ def restore_backup(
         directory,
         node,
         fake_randrange(),
-        lambda _: None,
+        lambda *_: None,
     )
     return identity.cluster
 

@@ -10,7 +10,15 @@ from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import Overloaded, StorageFull
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.service.leases import BATCH_SIZE
-from durable_streams_cluster.streams.commands import Append, Create, ExpireLease, LeaseTerms, RenewLease
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Create,
+    ExpireLease,
+    LeaseTerms,
+    RenewLease,
+    SetWriteMode,
+    WriteMode,
+)
 from durable_streams_cluster.streams.outcomes import LeaseRenewed, Updated
 from tests.cluster.driver.test_disk_space import set_free_space
 from tests.support.virtual_time_node import StallingKv, World, content, start_node
@@ -56,6 +64,16 @@ async def test_lease_expires_one_duration_after_last_renewal() -> None:
         for _ in range(3):
             await asyncio.sleep(DURATION_S - 1)
             await world.streams.submit(RenewLease("s"))
+        await assert_expires_in(world, DURATION_S)
+
+
+async def test_lease_gets_its_full_duration_after_read_only_period() -> None:
+    async with serve() as world:
+        await world.streams.submit(create())
+        await asyncio.sleep(DURATION_S - 1)
+        await world.driver.group.propose(SetWriteMode(WriteMode.READ_ONLY))
+        await asyncio.sleep(10 * DURATION_S)
+        await world.driver.group.propose(SetWriteMode(WriteMode.WRITABLE))
         await assert_expires_in(world, DURATION_S)
 
 

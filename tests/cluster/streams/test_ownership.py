@@ -3,11 +3,15 @@
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
+from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.generations import raise_generation_floor, skip_lost_generations
+from durable_streams_cluster.streams.objects import BlockId, ColdExtent
 from durable_streams_cluster.streams.outcomes import Created, NotFound, SlotNotOwned, SlotsAssigned, SlotsConflict
-from durable_streams_cluster.streams.view import GroupState
+from durable_streams_cluster.streams.state_machine import Applied, apply
+from durable_streams_cluster.streams.view import GroupState, PutGroup
 from durable_streams_proto.slots import DIRECTORY_STREAM, MAX_SHARDS, SlotMap, slot_of
 from tests.cluster.streams.harness import Machine
 
@@ -60,6 +64,25 @@ def test_rejects_writes_for_other_shards(path: str) -> None:
     for command in (create(path), append, c.Delete(path), c.RenewLease(path), c.ReplaceMetadata(path, "{}")):
         assert machine.apply(command) == SlotNotOwned(slot_of(path), 1)
     assert machine.store.find(path) is None
+
+
+def test_rejects_commands_for_stored_stream_in_slot_of_other_shard() -> None:
+    machine, path = Machine(), path_on(2)
+    machine.apply(create(path))
+    ref, _ = machine.lookup(path)
+    state = replace(machine.store.group_state(), shard=1, shard_count=4, slots=SLOT_MAP.ranges_of(1))
+    machine.store.stage(WriteBatch(), [PutGroup(state)])
+    for command in (
+        c.Append(path, "text/plain", b"x", False, None, None),
+        c.Delete(path),
+        c.Touch(path, ref.id),
+        c.Expire(path, ref.id, 0),
+        c.Pack(path, ref.id, 0, 1, b""),
+        c.Offload(ColdExtent(0, 1, BlockId(ref, 0, 1), 1, 0, 1, b"", 0, 0, 0, False)),
+        c.Unpin(path, ref),
+        c.ConfirmUnpin(ref),
+    ):
+        assert apply(machine.store, command, c.Stamp(0, 0)) == Applied(SlotNotOwned(ref.slot, 1))
 
 
 def test_missing_stream_in_owned_slot_is_not_found() -> None:

@@ -49,7 +49,7 @@ def configure(parser: CommandParser) -> None:
     """Define ``cluster up``."""
     parser.define(_up, _DESCRIPTION, _EPILOG)
     parser.add_argument("--nodes", type=int, default=3, metavar="N", help="number of nodes: 1, 3 or 5 (default 3)")
-    parser.add_argument("--shards", type=int, metavar="N", help="number of shards; cannot be changed later (default 1)")
+    parser.add_argument("--shards", type=int, metavar="N", help="number of shards of a new cluster (default 1)")
     parser.add_argument("--data-dir", metavar="DIR", help="parent of the data directories (default ./data)")
     parser.add_argument("--base-port", type=int, default=4437, metavar="PORT", help="the first port (default 4437)")
 

@@ -6,8 +6,9 @@ from dataclasses import dataclass, replace
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import MAX_SHARDS
-from durable_streams_cluster.config.host import SHARD_PORT_STRIDE, shard_ports
+from durable_streams_cluster.config.host import shard_ports
 from durable_streams_cluster.config.schema import LISTENERS
+from durable_streams_proto.slots import SHARD_PORT_STRIDE
 
 LOOPBACK = "127.0.0.1"
 PORT_STRIDE = 10

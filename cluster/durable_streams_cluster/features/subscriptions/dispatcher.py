@@ -174,7 +174,7 @@ class WakeDispatcher:
         """Start dispatching whenever this node becomes the leader. Runs until cancelled."""
         try:
             while True:
-                term = self._group.term if self._group.is_active_leader else None
+                term = self._group.term if self._group.is_writable_leader else None
                 if term != self._leader_term:
                     self._leader_term = None
                     if term is not None:
@@ -253,7 +253,7 @@ class WakeDispatcher:
 
     def _should_dispatch(self, subscription: IndexedSubscription) -> bool:
         is_leader = (
-            self._leader_term is not None and self._group.is_active_leader and self._group.term == self._leader_term
+            self._leader_term is not None and self._group.is_writable_leader and self._group.term == self._leader_term
         )
         return is_leader and self._index.contains(subscription)
 

@@ -373,7 +373,7 @@ class SubscriptionIndex:
             subscription.apply(change)
         # After a restore from backup, the original cluster may have issued higher generations. Skip past them, so that
         # no generation is issued twice.
-        min_generation = self._view.group_state().highest_lost_generation
+        min_generation = self._view.group_state().fencing_floor
         if subscription.lease.generation < min_generation:
             subscription.lease = replace(subscription.lease, generation=min_generation)
         if subscription.definition is None:

@@ -8,6 +8,7 @@ from typing import TypeVar
 from durable_streams_cluster.api.shards import Method, Request, Response, ShardCalls
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
+from durable_streams_proto.slots import SlotMap
 
 CALL_TIMEOUT_S = 10.0
 
@@ -19,10 +20,10 @@ def other_shards(shards: ShardCalls) -> list[int]:
     return [shard for shard in range(shards.slots.shard_count) if shard != shards.shard]
 
 
-def local_path(shards: ShardCalls, name: str) -> str:
-    """Return a reserved path that belongs to this node's shard. So does every path under its ``/-/``."""
+def path_on_shard(slots: SlotMap, shard: int, name: str) -> str:
+    """Return a reserved path that belongs to ``shard``. So does every path under its ``/-/``."""
     paths = (f"{RESERVED_PREFIX}{name}/{number}" for number in count())
-    return next(path for path in paths if shards.slots.shard_of(path) == shards.shard)
+    return next(path for path in paths if slots.shard_of(path) == shard)
 
 
 async def query(

@@ -148,7 +148,9 @@ class Keyring:
             return None
         if key_id and key_id not in self._keys_by_id:
             # The token was issued on the subscription's shard, which stores a key before it signs with it.
-            await self._read(self._copy_path or SIGNING_KEY_STREAM)
+            stored, _ = await self._read(self._copy_path or SIGNING_KEY_STREAM)
+            if not stored and self._copy_path is not None:  # A split has created this shard, which has no copy yet.
+                await self._read(SIGNING_KEY_STREAM)
         return self._keys_by_id.get(key_id)
 
     async def run(self) -> None:

@@ -7,7 +7,7 @@ deletes those of deleted subscriptions. One shard needs no markers, because its 
 """
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 from weakref import WeakSet
@@ -15,13 +15,18 @@ from weakref import WeakSet
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.features.subscriptions import model
 from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription, SubscriptionIndex
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
-from durable_streams_cluster.features.subscriptions.shard_calls import local_path, query
+from durable_streams_cluster.features.subscriptions.shard_calls import path_on_shard, query
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.storage.split import scan_streams
+from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.commands import Create, Delete
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE
 from durable_streams_cluster.streams.outcomes import Created
+from durable_streams_proto.slots import SlotMap
 
 AUDIT_TASK = "wake-stream-audit"
 AUDIT_INTERVAL_S = 10.0
@@ -33,6 +38,17 @@ class _Marker(NamedTuple):
     log_id: int
     """The stream ID of the subscription's log. The log precedes the marker, so a missing log is final."""
     wake_stream: str
+
+    @classmethod
+    def parse(cls, prefix: str, path: str) -> "_Marker":
+        name, log_id, wake_stream = path.removeprefix(prefix).split("/", 2)
+        return cls(unquote(name), int(log_id), wake_stream)
+
+    def build_path(self, prefix: str) -> str:
+        return f"{prefix}{quote(self.subscription, safe='')}/{self.log_id}/{self.wake_stream}"
+
+    def build_create(self, prefix: str) -> Create:
+        return Create(self.build_path(prefix), DEFAULT_CONTENT_TYPE, None, None, False, b"", None)
 
 
 REGISTER = Method("subscriptions.register-wake-stream", _Marker, bool)
@@ -58,7 +74,7 @@ class WakeStreamRegistry:
         self._index = index
         self._pacer = pacer
         self._is_sharded = shards.slots.shard_count > 1
-        self._prefix = f"{local_path(shards, 'wake-streams')}/-/"
+        self._prefix = _marker_prefix(shards.slots, shards.shard)
         self._markers: dict[str, _Marker] = {}
         """The markers on this shard, by path."""
         self._registered: WeakSet[IndexedSubscription] = WeakSet()
@@ -84,7 +100,7 @@ class WakeStreamRegistry:
         """Audit the markers while this node is the leader. Runs until cancelled."""
         while True:
             await asyncio.sleep(AUDIT_INTERVAL_S)
-            if not self._group.is_active_leader:
+            if not self._group.is_writable_leader:
                 continue
             by_shard: dict[int, list[_Marker]] = {}
             for marker in list(self._markers.values()):
@@ -94,10 +110,8 @@ class WakeStreamRegistry:
                 with self._group.supervisor.report_errors(AUDIT_TASK, shard=shard):
                     for start in range(0, len(markers), AUDIT_BATCH):
                         unused = await query(self._shards, shard, AUDIT, markers[start : start + AUDIT_BATCH])
-                        await asyncio.gather(*(self._streams.submit(Delete(self._path(marker))) for marker in unused))
-
-    def _path(self, marker: _Marker) -> str:
-        return f"{self._prefix}{quote(marker.subscription, safe='')}/{marker.log_id}/{marker.wake_stream}"
+                        deletions = (Delete(marker.build_path(self._prefix)) for marker in unused)
+                        await asyncio.gather(*map(self._streams.submit, deletions))
 
     def _reload(self) -> None:
         self._on_changes([*self._markers, *self._index.scan_paths(self._prefix)], None)
@@ -108,18 +122,43 @@ class WakeStreamRegistry:
                 continue
             exists = self._index.lookup_local(path) is not None
             if exists and path not in self._markers:
-                name, log_id, wake_stream = path.removeprefix(self._prefix).split("/", 2)
-                self._markers[path] = _Marker(unquote(name), int(log_id), wake_stream)
-                self._index.count_wake_stream(wake_stream, 1)
+                marker = self._markers[path] = _Marker.parse(self._prefix, path)
+                self._index.count_wake_stream(marker.wake_stream, 1)
             elif not exists and path in self._markers:
                 self._index.count_wake_stream(self._markers.pop(path).wake_stream, -1)
 
     async def _serve_register(self, marker: _Marker) -> bool:
-        command = Create(self._path(marker), DEFAULT_CONTENT_TYPE, None, None, False, b"", None)
-        return isinstance(await self._streams.submit(command), Created)
+        return isinstance(await self._streams.submit(marker.build_create(self._prefix)), Created)
 
     async def _serve_audit(self, markers: list[_Marker]) -> list[_Marker]:
         await self._group.read_barrier()
         await self._pacer.acquire(AUDIT_TASK, len(markers))
         logs = [self._index.lookup_local(LOG_PREFIX + marker.subscription) for marker in markers]
         return [marker for marker, log in zip(markers, logs, strict=True) if log is None or log.id != marker.log_id]
+
+
+def _marker_prefix(slots: SlotMap, shard: int) -> str:
+    return f"{path_on_shard(slots, shard, 'wake-streams')}/-/"
+
+
+def move_markers(parent: StreamReader, slots: SlotMap, shard: int) -> Iterator[Create | Delete]:
+    """Yield the commands that leave a new shard with exactly the markers of its own wake streams."""
+    state, prefix = parent.group_state(), _marker_prefix(slots, shard)
+    # One of the new shards has the parent's prefix, and has therefore inherited all its markers.
+    old_prefix = _marker_prefix(SlotMap.even(state.shard_count), state.shard)
+    stored = (_Marker.parse(old_prefix, meta.path) for _, meta in scan_streams(parent, old_prefix))
+    for marker in stored if state.shard_count > 1 else _derive_markers(parent):
+        is_own = slots.shard_of(marker.wake_stream) == shard
+        yield marker.build_create(prefix) if is_own else Delete(marker.build_path(prefix))
+
+
+def _derive_markers(view: StreamReader) -> Iterator[_Marker]:
+    """Yield a marker for each subscription that has a wake stream."""
+    for ref, meta in scan_streams(view, LOG_PREFIX):
+        subscription = model.Subscription(meta.path.removeprefix(LOG_PREFIX))
+        for record in read.records(view, ref, meta, meta.head):
+            for body in record.load().appends:
+                for change in model.decode(body):
+                    subscription.apply(change)
+        if subscription.definition is not None and subscription.definition.spec.wake_stream is not None:
+            yield _Marker(subscription.id, ref.id, subscription.definition.spec.wake_stream)

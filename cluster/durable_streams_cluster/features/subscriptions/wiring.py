@@ -22,9 +22,9 @@ from durable_streams_cluster.features.subscriptions.quota import SubscriptionQuo
 from durable_streams_cluster.features.subscriptions.routes import JsonHandler, SubscriptionRoutes
 from durable_streams_cluster.features.subscriptions.service import SubscriptionService
 from durable_streams_cluster.features.subscriptions.servicer import SERVICE, SubscriptionsServicer
-from durable_streams_cluster.features.subscriptions.shard_calls import local_path
+from durable_streams_cluster.features.subscriptions.shard_calls import path_on_shard
 from durable_streams_cluster.features.subscriptions.signing import Keyring
-from durable_streams_cluster.features.subscriptions.wake_streams import AUDIT_TASK, WakeStreamRegistry
+from durable_streams_cluster.features.subscriptions.wake_streams import AUDIT_TASK, WakeStreamRegistry, move_markers
 from durable_streams_cluster.features.subscriptions.watch_client import WATCH_TASK, WatchClient
 from durable_streams_cluster.features.subscriptions.watch_server import WatchServer
 from durable_streams_cluster.features.subscriptions.webhooks import WebhookClient
@@ -57,7 +57,7 @@ class SubscriptionComponents:
             rng=rng,
             public_url="" if config.public_url is None else config.public_url + paths.PREFIX[:-1].decode(),
         )
-        copy_path = local_path(shards, "signing-key-copies") if shards.shard != 0 else None
+        copy_path = path_on_shard(shards.slots, shards.shard, "signing-key-copies") if shards.shard != 0 else None
         keys = Keyring(context.streams, clock.wall_ms, rng.randbytes, copy_path)
         authorizer = SubscriptionAuthorizer(context.authenticator, pacer)
         wake_dispatcher = dispatcher.WakeDispatcher(
@@ -135,4 +135,4 @@ def _on_gateway(context: GatewayContext) -> Contribution:
     )
 
 
-FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, grpc_services=[SERVICE])
+FEATURE = Feature(on_node=_on_node, on_gateway=_on_gateway, grpc_services=[SERVICE], on_split=move_markers)

@@ -1,0 +1,80 @@
+"""The creation of a new shard's store from the checkpoint of its parent (docs/design/sharding.md#splitting-shards)."""
+
+import shutil
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from durable_streams_cluster.admin.offline import open_store, write_blocking
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.storage.data_dir import write_file_atomic
+from durable_streams_cluster.storage.kv import ColumnFamily, Kv, KvView, WriteBatch
+from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
+from durable_streams_cluster.storage.split import split_store
+from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.storage.stream_store import StreamStore
+from durable_streams_cluster.streams import state_machine
+from durable_streams_cluster.streams.commands import Command, SetWriteMode, Stamp, WriteMode
+from durable_streams_proto.slots import SlotMap
+
+BATCH_BYTES = MIB
+
+SplitHook = Callable[[StreamReader, SlotMap, int], Iterable[Command]]
+"""Takes the parent's state, the new slot map and a new shard's number. Returns the commands to apply to that shard."""
+
+
+def split_checkpoint(
+    source: Path,
+    target: Path,
+    slots: SlotMap,
+    shard: int,
+    hooks: Sequence[SplitHook],
+    on_progress: Callable[[int], None],
+) -> None:
+    """Create the checkpoint of a new shard in ``target``. It replaces any store that an earlier attempt left there.
+
+    Raises:
+        StorageError: The checkpoint in ``source`` is corrupt, or the new store cannot be written.
+        OSError: A file cannot be read or written.
+    """
+    (target / "synced-batch").unlink(missing_ok=True)
+    if (target / "db").exists():
+        shutil.rmtree(target / "db")
+    for name in ("format", "identity"):
+        write_file_atomic(target / name, (source / name).read_bytes())
+    with closing(ReadOnlyStore.open(source)) as parent, closing(open_store(target)) as child:
+        copy_shard(parent, child, slots, shard, hooks, on_progress)
+
+
+def copy_shard(
+    source: KvView,
+    target: Kv,
+    slots: SlotMap,
+    shard: int,
+    hooks: Sequence[SplitHook],
+    on_progress: Callable[[int], None],
+) -> None:
+    """Write the state of a new shard to an empty store. ``on_progress`` receives the size of each batch in bytes."""
+    batch = WriteBatch()
+    for key, value in split_store(source, slots, shard):
+        batch.put(ColumnFamily.DATA, key, value)
+        if batch.size >= BATCH_BYTES:
+            write_blocking(target, batch)
+            on_progress(batch.size)
+            batch = WriteBatch()
+    write_blocking(target, batch)
+    on_progress(batch.size)
+    store = StreamStore(target)
+    _apply(target, store, SetWriteMode(WriteMode.WRITABLE, unseal=True))  # The restore sets the final mode.
+    for hook in hooks:
+        for command in hook(StreamReader(source), slots, shard):
+            _apply(target, store, command)
+
+
+def _apply(kv: Kv, store: StreamStore, command: Command) -> None:
+    """Apply a command as if it were part of the last applied entry."""
+    batch, last = WriteBatch(), store.applied
+    store.stage(batch, state_machine.apply(store, command, Stamp(last.cluster_ms, wall_ms=0)).writes)
+    store.finish(batch, last.index, last.term, last.cluster_ms, feature_level=last.feature_level)
+    write_blocking(kv, batch)
+    store.commit()

@@ -1,0 +1,25 @@
+"""The write mode of a shard (docs/design/sharding.md#read-only-and-sealed-shards).
+
+The state machine enforces the mode, so no write that is still in flight can follow the command that seals a shard.
+"""
+
+from msgspec.structs import replace
+
+from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Command, SetWriteMode, WriteMode
+from durable_streams_cluster.streams.outcomes import ReadOnly, WriteModeSet
+from durable_streams_cluster.streams.view import GroupState, PutGroup, Write
+from durable_streams_proto.slots import DIRECTORY_STREAM
+
+
+def set_write_mode(state: GroupState, command: SetWriteMode) -> tuple[WriteModeSet, tuple[Write, ...]]:
+    """Store the requested mode, unless the shard is sealed and the command does not unseal it."""
+    if state.write_mode is WriteMode.SEALED and not command.unseal:
+        return WriteModeSet(state.write_mode), ()
+    return WriteModeSet(command.mode), (PutGroup(replace(state, write_mode=command.mode)),)
+
+
+def check_writable(state: GroupState, command: Command) -> ReadOnly | None:
+    """Return the rejection if the mode forbids the command. The directory stays writable, so that members can join."""
+    if not state.is_read_only or command.path == DIRECTORY_STREAM:
+        return None
+    return None if COMMAND_PROPERTIES[type(command)].is_allowed_while_read_only else ReadOnly()

@@ -1,0 +1,167 @@
+"""``admin restore --split-into`` on the backups of a node that keeps old data in a directory bucket."""
+
+import itertools
+import json
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+import httpx
+import pytest
+
+from durable_streams_client.admin.backup import operations
+from durable_streams_client.admin.backup.repository import FileRepository
+from durable_streams_cluster.admin import restore, split
+from durable_streams_cluster.common.errors import StorageError
+from durable_streams_cluster.storage.ballast import DiskStats
+from durable_streams_cluster.storage.data_dir import DataDir
+from durable_streams_cluster.storage.object_store import ObjectStoreBucket
+from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
+from durable_streams_cluster.storage.stream_reader import StreamReader
+from durable_streams_cluster.streams.commands import WriteMode
+from durable_streams_proto.slots import SlotMap
+from tests.cluster.admin.test_bucket_backup import Capture, admin, back_up, gauge, list_objects
+from tests.support.server_process import LOOPBACK, Server, running, wait_until
+
+pytestmark = pytest.mark.integration
+
+PATHS = [f"chats/{number}" for number in range(8)]
+
+
+class Backups(NamedTuple):
+    """A repository with an ordinary backup, a final one after which the node was unsealed, and a current final one."""
+
+    repository: Path
+    bucket: Path
+    ordinary: str
+    outdated: str
+
+    def split(self, directory: Path, *options: object) -> int:
+        return admin("restore", self.repository, directory, "--bucket", self.bucket, "--split-into", 2, *options)
+
+
+@pytest.fixture(scope="module")
+def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
+    folder = tmp_path_factory.mktemp("original")
+    repository, bucket = folder / "repository", folder / "bucket"
+    bucket.mkdir()
+    with running(Server(folder, bucket=str(bucket), pack_after="1s")) as node:
+        target = "--target", f"{LOOPBACK}:{node.ports['grpc']}"
+        for path in PATHS:
+            httpx.put(node.stream(path), content=Random(path).randbytes(300_000)).raise_for_status()
+        wait_until(lambda: gauge(node, "objects") > 0, "nothing was offloaded")
+        assert admin("backup", "create", repository, "--final", *target) == 0
+        assert admin("read-only", "off", "--unseal", *target) == 0
+        assert back_up(node, repository) == 0
+        assert admin("backup", "create", repository, "--final", *target) == 0
+    ordinary, outdated, *_ = operations.sort_by_age(operations.list_backups(FileRepository(repository)).backups)
+    return Backups(repository, bucket, ordinary.id, outdated.id)
+
+
+def read_shards(directory: Path) -> Iterator[StreamReader]:
+    """Yield the state of both shards, after checking that each has exactly its own streams."""
+    for shard in range(2):
+        with closing(ReadOnlyStore.open(directory / f"shard-{shard}-of-2")) as kv:
+            view = StreamReader(kv)
+            assert view.paths("chats/", "", 100) == [path for path in PATHS if SlotMap.even(2).shard_of(path) == shard]
+            yield view
+
+
+def test_final_split_is_read_only_and_transfers_no_object(
+    backups: Backups, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    objects, downloads, get = list_objects(backups.bucket), [], ObjectStoreBucket.get
+
+    async def record_get(bucket: ObjectStoreBucket, path: str, start: int, end: int) -> bytes:
+        downloads.append(path)
+        return await get(bucket, path, start, end)
+
+    monkeypatch.setattr(ObjectStoreBucket, "get", record_get)
+    assert backups.split(tmp_path) == 0
+    assert (list_objects(backups.bucket), downloads) == (objects, ["access-check/probe"])
+    for view in read_shards(tmp_path):
+        state = view.bucket_state()
+        assert view.group_state().write_mode is WriteMode.READ_ONLY
+        assert state.inherited_objects == state.live_objects > 0
+        assert state.old_prefixes == (objects[0].parent.name,) != (state.claim.prefix,)
+
+
+@pytest.mark.parametrize(("name", "warning"), [("ordinary", "is not final"), ("outdated", "is outdated")])
+def test_other_backup_becomes_an_independent_deployment(
+    backups: Backups, tmp_path: Path, capsys: Capture, name: str, warning: str
+) -> None:
+    (bucket := tmp_path / "bucket").mkdir()
+    assert backups.split(tmp_path / "data", "--backup", getattr(backups, name), "--bucket", bucket) == 0
+    assert warning in capsys.readouterr().err
+    for view in read_shards(tmp_path / "data"):
+        assert (view.group_state().write_mode, view.group_state().origin) == (WriteMode.WRITABLE, "")
+    assert admin("verify", *(tmp_path / "data").iterdir(), "--bucket", bucket) == 0
+
+
+def test_restores_each_new_shard_separately(backups: Backups, tmp_path: Path, capsys: Capture) -> None:
+    for shard in range(2):
+        capsys.readouterr()
+        assert backups.split(tmp_path / f"shard-{shard}-of-2", "--shards", 1, "--shard", shard, "-o", "json") == 0
+        assert json.loads(capsys.readouterr().out).items() >= {"shards": 2, "read_only": True}.items()
+    assert sum(view.group_state().streams for view in read_shards(tmp_path)) == len(PATHS)
+
+
+class Interrupted(BaseException):
+    """The end of the process."""
+
+
+def test_can_be_repeated_after_interruption_at_any_step(
+    backups: Backups, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remaining = 0
+
+    def interruptible(step: Callable[..., Any]) -> Callable[..., Any]:
+        def run(*arguments: Any) -> Any:
+            nonlocal remaining
+            result = step(*arguments)
+            if (remaining := remaining - 1) == 0:
+                raise Interrupted
+            return result
+
+        return run
+
+    for module, name in ((split, "write_blocking"), (restore, "recover"), (restore._Stager, "_recover")):
+        monkeypatch.setattr(module, name, interruptible(getattr(module, name)))
+    for step_count in itertools.count(1):
+        data, remaining = tmp_path / "data", step_count
+        try:
+            assert backups.split(data) == 0
+            break
+        except Interrupted:
+            with pytest.raises(StorageError, match="was interrupted"):
+                DataDir.open(data / "shard-0-of-2")
+        assert backups.split(data) == 0
+        assert sum(view.group_state().streams for view in read_shards(data)) == len(PATHS)
+        assert not list(data.rglob("parent"))
+        shutil.rmtree(data)
+    assert step_count > 6
+
+
+def test_checks_space_before_downloading(
+    backups: Backups, tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore, "stat_disk", lambda _: DiskStats(free_bytes=1_000_000, total_bytes=8_000_000))
+    assert backups.split(tmp_path) == 1
+    assert "but only 1 MB are free" in capsys.readouterr().err
+    assert not list(tmp_path.rglob("db"))
+
+
+def test_rejects_bucket_without_the_old_objects(backups: Backups, tmp_path: Path, capsys: Capture) -> None:
+    (bucket := tmp_path / "bucket").mkdir()
+    assert backups.split(tmp_path / "data", "--bucket", bucket) == 2
+    assert "pass the bucket of the old deployment" in capsys.readouterr().err
+    assert backups.split(tmp_path / "data") == 0
+
+
+@pytest.mark.parametrize("count", [0, 1, 257])
+def test_rejects_invalid_shard_count(backups: Backups, tmp_path: Path, capsys: Capture, count: int) -> None:
+    assert backups.split(tmp_path, "--split-into", count) == 2
+    assert "must be a larger multiple" in capsys.readouterr().err
