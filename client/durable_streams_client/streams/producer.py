@@ -192,7 +192,7 @@ class Producer:
         self._is_lingering = False
         """Whether the accumulated records are waiting for the flush timer."""
         self._window: SendWindow | None = None
-        """The window of the latest slot request. It changes once if the client learns that there are several shards."""
+        """The window of the latest slot request. It changes when the client learns a new shard count."""
         self._has_requested_slot = False
         self._changed = asyncio.Event()
         self._failure: DurableStreamError | None = None

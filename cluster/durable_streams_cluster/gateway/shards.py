@@ -103,15 +103,16 @@ class ShardConnections:
         return [new_client(shard, partial(members, shard), partial(dial, shard)) for shard in range(count)]
 
     def _on_report(self, report: TopologyResponse) -> None:
-        # The map changes only with the first report.
-        slots = decode_slots(report.shards) if report.shards else SlotMap.even(1)
+        # The map changes with the first report, after a split, and when a split is rolled back.
+        slots = decode_slots(report.shards)
         if slots != self.router.slots:
-            for client in self.clients:
+            previous, self.clients = self.clients, self._create_clients(slots.shard_count)
+            self.router.assign(slots, self.clients)
+            for client in previous:
+                client.tailers.hand_over(lambda path: self.clients[self.router.slots.shard_of(path)].tailers)
                 # Fail its requests before it connects. A listing of one shard would look like a complete one.
                 task = asyncio.create_task(client.aclose("the gateway has learned a new shard count"))
                 self._closing.add(task)
                 task.add_done_callback(self._closing.discard)
-            self.clients = self._create_clients(slots.shard_count)
-            self.router.assign(slots, self.clients)
         for client in self.clients:
             client.start()

@@ -9,7 +9,7 @@ from itertools import count
 from durable_streams_client.errors import AuthenticationError, DurableStreamError, PermissionDeniedError
 from durable_streams_client.transport.deployment import is_other_deployment
 from durable_streams_cluster.common.errors import ShuttingDown
-from durable_streams_cluster.membership.topology import deployment_of
+from durable_streams_proto.topology import deployment_of, pinned_id_of
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ class TopologyWatcher:
 
     Args:
         targets: The configured addresses.
-        watch: Calls ``WatchTopology`` on an address. It yields only reports of the first deployment that answered.
+        watch: Calls ``WatchTopology`` on an address. It yields only reports with the origin of the first report.
     """
 
     def __init__(
@@ -44,7 +44,9 @@ class TopologyWatcher:
         self.targets = tuple(targets)
         self._watch = watch
         self.deployment = ""
-        """The deployment ID. Empty until a target has responded, and constant afterwards."""
+        """The ID of the deployment in use. It is empty until a target has responded, and changes with a split."""
+        self.origin = ""
+        """The ID that clients pin. It is empty until a target has responded, and constant afterwards."""
         self.shard_count = 1
         self.last_error: DurableStreamError | None = None
         """The reason why the last call failed."""
@@ -110,7 +112,12 @@ class TopologyWatcher:
                 async for report in reports:
                     if not (deployment := deployment_of(report)):
                         continue
-                    self.deployment = deployment
+                    if deployment != self.deployment:
+                        # Around a split, both deployments may be running. Stay with one for as long as it has a leader.
+                        if any(each.leader for each in self._reports.values()):
+                            return
+                        self.deployment, self.origin = deployment, pinned_id_of(report)
+                        self._reports, self._nodes = {}, {}
                     self._reports[address], self.shard_count = report, len(report.shards) or 1
                     self._update_nodes()
                     for listener in self.on_report:
@@ -140,11 +147,14 @@ class GatewayTopology:
         """Return the topology."""
         upstream = self._upstream
         return pb.TopologyResponse(
-            cluster=upstream.deployment, node=GATEWAY_NODE_NAME, shard_count=upstream.shard_count
+            cluster=upstream.deployment,
+            node=GATEWAY_NODE_NAME,
+            shard_count=upstream.shard_count,
+            origin=upstream.origin if upstream.origin != upstream.deployment else "",
         )
 
     async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:
-        """Send the topology, which never changes. Raises ShuttingDown after :meth:`close`."""
+        """Send the topology once. Raises ShuttingDown after :meth:`close`."""
         if not self._closed.is_set():
             await send(self.current())
         await self._closed.wait()

@@ -34,7 +34,6 @@ from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
 from durable_streams_cluster.grpc_api.watch_prefix import WatchPrefixCall
 from durable_streams_cluster.grpc_api.write import Lookup, WriteCall, count_append
-from durable_streams_cluster.membership.topology import deployment_of
 from durable_streams_cluster.routing.calls import NoStreams
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.messages import ANY_SHARD
@@ -43,6 +42,7 @@ from durable_streams_cluster.service import prefixes
 from durable_streams_cluster.streams.commands import Append, Create, Fork, WriteCommand
 from durable_streams_cluster.streams.user_metadata import parse_compaction_request
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
+from durable_streams_proto.topology import deployment_of, pinned_id_of
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 if TYPE_CHECKING:
@@ -123,9 +123,9 @@ class StreamsHandlers:
         self._known_streams = create_known_streams_limit()
 
     def deployment(self) -> str:
-        """Return the deployment ID, which never changes once it is known. Until then, return an empty string."""
+        """Return the ID that clients pin, which never changes once it is known. Until then, return an empty string."""
         if not self._deployment and self._backend.value is not None:
-            self._deployment = deployment_of(self._backend.value.topology.current())
+            self._deployment = pinned_id_of(self._backend.value.topology.current())
         return self._deployment
 
     def reauthenticate(self) -> None:
@@ -259,7 +259,8 @@ class StreamsHandlers:
         backend = self._joined
         if backend.links is None:
             raise Unavailable("this is a gateway, not a node; set --target to a node's --grpc address")
-        if not (deployment := self.deployment()):
+        # Do not send the origin. The deployments before and after a split share it, but have different shards.
+        if not (deployment := deployment_of(backend.topology.current())):
             raise Unavailable("this node has not reached shard 0 yet")
         shards = backend.streams.shards if isinstance(backend.streams, Router) else [backend.streams]
         if shard >= len(shards):

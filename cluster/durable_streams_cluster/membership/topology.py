@@ -104,8 +104,3 @@ class TopologyPublisher:
     def _wake_waiters(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
-
-
-def deployment_of(report: pb.TopologyResponse) -> str:
-    """Return the deployment ID, or with one shard the cluster ID. It is empty until the node has learned it."""
-    return report.deployment if report.shards else report.cluster

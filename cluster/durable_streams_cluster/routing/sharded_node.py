@@ -298,6 +298,7 @@ class ShardedNode:
                 log.warning("serving without a confirmation from shard 0", extra={"fields": fields})
             self._group.is_awaiting_slots = False
             self._may_serve.set()
+            self._notify()
         return self._may_serve.is_set()
 
     @property
@@ -334,7 +335,10 @@ class ShardedNode:
 
     def describe(self) -> pb.TopologyResponse:
         """Return the fields of the topology that describe the deployment."""
-        topology = pb.TopologyResponse(deployment=self.deployment_id, shard=self.shard)
+        topology, state = pb.TopologyResponse(shard=self.shard), self._group.view.group_state()
+        # A joining member learns the origin only with its shard's state. Without it, it would reject pinned clients.
+        if state.shard_count > 1 and self.deployment_id:
+            topology.deployment, topology.origin = self.deployment_id, state.origin
         directory = self.directory.current
         for number in range(self._slots.shard_count):
             members = self._members() if number == self.shard else self.directory.members_of(number)

@@ -47,6 +47,7 @@ class TailerPool:
         self._tailers: dict[str, Tailer] = {}
         """Tailers by path, from least to most recently updated."""
         self._size = 0
+        self._find_successor: Callable[[str], TailerPool] | None = None
         self.notifications = NotificationQueue(delivery_sampler)
         self.follow_errors = 0
         """Number of upstream reads that failed before the end of their stream."""
@@ -69,6 +70,9 @@ class TailerPool:
 
         ``token`` is any hashable object that identifies the reader. Pass the same object to :meth:`remove`.
         """
+        if self._find_successor is not None:
+            self._find_successor(path).register(path, token, notify)
+            return
         tailer = self._tailers.get(path)
         if tailer is None:
             tailer = self._tailers[path] = Tailer(path, self._start_follow, self)
@@ -77,9 +81,21 @@ class TailerPool:
 
     def remove(self, path: str, token: object) -> None:
         """Unregister a reader. Unknown readers are ignored."""
-        tailer = self._tailers.get(path)
-        if tailer is not None:
+        if self._find_successor is not None:
+            self._find_successor(path).remove(path, token)
+        elif (tailer := self._tailers.get(path)) is not None:
             tailer.remove(token)
+
+    def hand_over(self, find_successor: Callable[[str], "TailerPool"]) -> None:
+        """Move all current and future readers to the pool that ``find_successor`` returns for their path.
+
+        The first page of a new tailer notifies its readers, so they miss no change.
+        """
+        self._find_successor = find_successor
+        for path, tailer in self._tailers.items():
+            for token, notify in tailer.readers.items():
+                self.register(path, token, notify)
+        self.close()
 
     def on_cache_resized(self, tailer: "Tailer", delta_bytes: int) -> None:
         """Account for a change in a cache's size, and empty the least recently updated caches while over budget."""
@@ -123,7 +139,7 @@ class Tailer:
         self._pool = pool
         self._context = copy_context()
         """The context of the first reader, whose principal is charged for every attempt."""
-        self._readers: dict[object, Notify] = {}
+        self.readers: dict[object, Notify] = {}
         self._cancel_follow: Callable[[], None] | None = None
         """Cancels the upstream read. None while there is none."""
         self._linger_timer: asyncio.TimerHandle | None = None
@@ -135,14 +151,14 @@ class Tailer:
 
     def add(self, reader: object, notify: Notify) -> None:
         """Register a reader. ``notify`` is called whenever the stream may have changed."""
-        self._readers[reader] = notify
+        self.readers[reader] = notify
         if self._linger_timer is not None:
             self._linger_timer.cancel()
             self._linger_timer = None
 
     def remove(self, reader: object) -> None:
         """Unregister a reader. Unknown readers are ignored: they may belong to an earlier tailer of this path."""
-        if self._readers.pop(reader, None) is None or self._readers:
+        if self.readers.pop(reader, None) is None or self.readers:
             return
         if self.cache.end is None or self.cache.ttl_s is not None or len(self._pool) > MAX_LINGERING_TAILERS:
             self.stop()
@@ -187,7 +203,7 @@ class Tailer:
         if reason is not None:
             self._pool.follow_errors += 1
             self._on_failure(reason, loop.time())
-        elif self._readers:
+        elif self.readers:
             # The stream is closed. Its readers will notice and leave. Any that remain are reading a new stream at the
             # same path.
             self._backoff_s = MAX_BACKOFF_S
@@ -219,5 +235,5 @@ class Tailer:
         self._notify_readers()
 
     def _notify_readers(self, page: Page | None = None) -> None:
-        self._pool.notifications.put(self.path, self._readers, page)
+        self._pool.notifications.put(self.path, self.readers, page)
         self._pool.notifications.deliver_soon()

@@ -211,7 +211,7 @@ class Gateway:
             metrics=self.metrics,
             public_url=config.public_url,
             cache_all_pages=config.cache_all_pages,
-            deployment=lambda: self._topology.deployment,
+            deployment=lambda: self._topology.origin,
             extensions=[
                 *features.http,
                 partial(build_whoami_routes, server_kind="gateway"),

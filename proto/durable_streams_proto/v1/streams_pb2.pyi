@@ -87,6 +87,7 @@ class TopologyResponse(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     SHARD_COUNT_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The cluster ID, which never changes."""
     node: _builtins.str
@@ -101,6 +102,10 @@ class TopologyResponse(_message.Message):
     """The shard of the responding node."""
     shard_count: _builtins.int
     """The number of shards. Only a gateway sets it, because it leaves `shards` empty."""
+    origin: _builtins.str
+    """Set if the deployment was split from a final backup: the ID of the first deployment in the chain of such splits. It
+    replaces the deployment ID in "ds-deployment", so that running clients continue after a split.
+    """
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
         """The nodes that clients can use: the responding node and the members that it is connected to."""
@@ -121,10 +126,11 @@ class TopologyResponse(_message.Message):
         shard: _builtins.int = ...,
         shards: _abc.Iterable[Global___Shard] | None = ...,
         shard_count: _builtins.int = ...,
+        origin: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "deployment", b"deployment", "leader", b"leader", "node", b"node", "nodes", b"nodes", "shard", b"shard", "shard_count", b"shard_count", "shards", b"shards", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "deployment", b"deployment", "leader", b"leader", "node", b"node", "nodes", b"nodes", "origin", b"origin", "shard", b"shard", "shard_count", b"shard_count", "shards", b"shards", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -99,9 +99,9 @@ class StreamsStub:
     """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
     Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
-    OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
-    `request_id` of their request. If a gateway or a node of another shard answers a request with OUTCOME_UNKNOWN, that
-    request can still be applied after later ones. Use a producer to rule that out.
+    OVERLOADED, STORAGE_FULL or UNAVAILABLE is skipped, and later requests still proceed. Responses arrive in any order
+    and carry the `request_id` of their request. If a gateway or a node of another shard answers a request with
+    OUTCOME_UNKNOWN, that request can still be applied after later ones. Use a producer to rule that out.
 
     If the call fails, unanswered requests may or may not have been applied. If the server ends it with OK, they were not
     applied; resend them on a new call. The server sets `draining` before it ends the call this way.
@@ -181,9 +181,9 @@ class StreamsAsyncStub(StreamsStub):
     """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
     Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
-    OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
-    `request_id` of their request. If a gateway or a node of another shard answers a request with OUTCOME_UNKNOWN, that
-    request can still be applied after later ones. Use a producer to rule that out.
+    OVERLOADED, STORAGE_FULL or UNAVAILABLE is skipped, and later requests still proceed. Responses arrive in any order
+    and carry the `request_id` of their request. If a gateway or a node of another shard answers a request with
+    OUTCOME_UNKNOWN, that request can still be applied after later ones. Use a producer to rule that out.
 
     If the call fails, unanswered requests may or may not have been applied. If the server ends it with OK, they were not
     applied; resend them on a new call. The server sets `draining` before it ends the call this way.
@@ -344,9 +344,9 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         """Pipelines batches of creates, appends, deletes, metadata replacements and lease renewals.
 
         Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
-        OVERLOADED or STORAGE_FULL is skipped, and later requests still proceed. Responses arrive in any order and carry the
-        `request_id` of their request. If a gateway or a node of another shard answers a request with OUTCOME_UNKNOWN, that
-        request can still be applied after later ones. Use a producer to rule that out.
+        OVERLOADED, STORAGE_FULL or UNAVAILABLE is skipped, and later requests still proceed. Responses arrive in any order
+        and carry the `request_id` of their request. If a gateway or a node of another shard answers a request with
+        OUTCOME_UNKNOWN, that request can still be applied after later ones. Use a producer to rule that out.
 
         If the call fails, unanswered requests may or may not have been applied. If the server ends it with OK, they were not
         applied; resend them on a new call. The server sets `draining` before it ends the call this way.

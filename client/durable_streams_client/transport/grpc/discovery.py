@@ -20,6 +20,7 @@ from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.grpc.routing import MetadataProvider, RoutingTable, StubFactory
 from durable_streams_proto.slots import SlotMap, SlotRange
+from durable_streams_proto.topology import pinned_id_of
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 DISCOVERY_DELAY_S = 0.5
@@ -149,14 +150,19 @@ class NodeDiscovery:
                 if not self._verify(target, report):
                     return
                 backoff.reset()
-                self._reports[target], self._shards = report, report.shards or self._shards
-                if self._shards and self._table.slots.shard_count == 1:
-                    self._table.set_slots(decode_slots(self._shards))
+                self._reports[target] = report
+                if report.shards or report.nodes:  # A gateway reports neither.
+                    self._adopt_shards(report.shards)
                 self._probing.discard(target)
                 self._update()
         finally:
             timer.cancel()
             call.cancel()
+
+    def _adopt_shards(self, shards: Sequence[pb.Shard]) -> None:
+        self._shards = shards
+        if (len(shards) or 1) != self._table.slots.shard_count:
+            self._table.slots = decode_slots(shards)
 
     def _on_silence(self, target: str) -> None:
         """Stop waiting for a target's first response, and give up on it unless it is a seed or was verified before."""
@@ -167,8 +173,8 @@ class NodeDiscovery:
 
     def _verify(self, target: str, report: pb.TopologyResponse) -> bool:
         """Return whether the expected node of the expected cluster responded. If so, add the target to the routes."""
-        deployment, member = report.deployment or report.cluster, _Member(report.shard, report.node)
-        if not self._table.default.pin.accept(deployment):
+        member = _Member(report.shard, report.node)
+        if not self._table.default.pin.accept(pinned_id_of(report)):
             return False
         if target not in self._seeds and self._targets.get(member) != target:
             if (target, member) not in self._advertised():
@@ -250,7 +256,9 @@ class NodeDiscovery:
 
 
 def decode_slots(shards: Sequence[pb.Shard]) -> SlotMap:
-    """Return the slot map of a sharded topology. Raises ValueError if it is incomplete."""
+    """Return the slot map of a topology. Raises ValueError if it is incomplete."""
+    if not shards:
+        return SlotMap.even(1)
     ranges = (SlotRange(each.start, each.end, shard.number, each.epoch) for shard in shards for each in shard.slots)
     return SlotMap(sorted(ranges))
 

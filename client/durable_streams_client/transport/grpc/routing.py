@@ -143,7 +143,7 @@ class RoutingTable:
     Attributes:
         default: The routes for calls that concern no single stream, and for all calls while only one shard is known.
         shards: The routes of the shards in use, by shard number. It stays empty with one shard.
-        slots: The assignment of slots to shards.
+        slots: The assignment of slots to shards. It is replaced when a node reports another shard count.
         on_new_shard: Called after a shard has been added to ``shards``.
     """
 
@@ -153,11 +153,6 @@ class RoutingTable:
         self.shards: dict[int, Routes] = {}
         self.slots = SlotMap.even(1)
         self.on_new_shard: Callable[[], None] = lambda: None
-
-    def set_slots(self, slots: SlotMap) -> None:
-        """Adopt the first map that has several shards. Slots never move, so a path keeps its routes from then on."""
-        if self.slots.shard_count == 1:
-            self.slots = slots
 
     def routes_for(self, path: str) -> Routes:
         """Return the routes to the shard that stores the stream at ``path``."""

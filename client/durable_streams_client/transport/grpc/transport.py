@@ -47,6 +47,7 @@ from durable_streams_client.types import (
     Token,
     TrimRequest,
 )
+from durable_streams_proto.topology import pinned_id_of
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
 from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
@@ -249,7 +250,7 @@ class GrpcTransport:
         call = self._stub(target).WatchTopology(pb.TopologyRequest(), metadata=self._metadata())
         try:
             async for report in call:
-                if not self.pin.accept(report.deployment if report.shards else report.cluster):
+                if not self.pin.accept(pinned_id_of(report)):
                     return  # The call began before the transport was pinned. The next one carries the pin.
                 yield report
         except grpc.aio.AioRpcError as error:

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import sys
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -143,6 +143,9 @@ class WriterPool:
 
     A single writer takes all paths until its node reports several shards. A node does so when it accepts the RPC, so
     that writer normally hands over its operations before it has sent any. Gateways report the shard count too.
+
+    If the shard count changes again, a stream stays with its writer until it has no pending write. Any node serves any
+    path, so that costs only a hop.
     """
 
     def __init__(self, table: RoutingTable, create_writer: Callable[[Routes], "Writer"]) -> None:
@@ -151,6 +154,9 @@ class WriterPool:
         """The writer for all paths, until it has handed over its operations."""
         self._initial.on_sharded = self._split
         self._writers: dict[Routes, Writer] = {}
+        self._slots = table.slots
+        self._previous_writers: dict[str, Writer] = {}
+        """The writer of each path that had pending writes when ``_slots`` was last replaced."""
         self._closed = False
 
     def writer_for(self, path: str) -> "Writer":
@@ -159,6 +165,15 @@ class WriterPool:
             raise errors.ClientClosedError("this client was closed")
         if self._initial is not None:
             return self._initial
+        if self._slots is not self._table.slots:
+            self._slots = self._table.slots
+            self._previous_writers = {
+                each: writer for writer in self._writers.values() for each in writer.pending_paths()
+            }
+        if path in self._previous_writers:
+            if path in self._previous_writers[path].pending_paths():
+                return self._previous_writers[path]
+            del self._previous_writers[path]
         routes = self._table.routes_for(path)
         if routes not in self._writers:
             self._writers[routes] = self._create_writer(routes)
@@ -173,7 +188,7 @@ class WriterPool:
         await asyncio.gather(*(writer.aclose() for writer in self._writers.values()))
 
     def _split(self, slots: SlotMap, operations: list[_Operation]) -> None:
-        self._table.set_slots(slots)
+        self._table.slots = slots
         self._initial = None
         for operation in operations:
             self.writer_for(operation.path).enqueue(operation)
@@ -260,6 +275,10 @@ class Writer:
         self._wakeup.set()
         if self._task is None:
             self._task = loop.create_task(self._run(), name="durable-streams-writer")
+
+    def pending_paths(self) -> Iterator[str]:
+        """Return the path of each operation that has no outcome yet."""
+        return (operation.path for operation in self._pending.values())
 
     def _last_stream_id(self, path: str) -> int:
         """Return the highest stream ID that the current node has reported for the shard of ``path``."""

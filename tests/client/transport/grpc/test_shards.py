@@ -102,6 +102,25 @@ async def test_hands_over_in_order_if_shards_are_reported_during_call() -> None:
         assert [result.resent for result in await asyncio.gather(batch, later)] == [True, False]
 
 
+@pytest.mark.parametrize("shard_count", [1, 6])
+async def test_stream_changes_writer_after_split_only_without_pending_writes(shard_count: int) -> None:
+    async with fake_shards() as shards:
+        first = shards.append(2, b"1")
+        await run_until_idle()
+        shards.table.slots = SlotMap.even(shard_count)
+        second = shards.append(2, b"2")
+        await run_until_idle()
+        assert shards.sent == [[], [b"1", b"2"]]
+        for body in (b"1", b"2"):
+            shards.calls[1].commit(body)
+        await asyncio.gather(first, second)
+        third = shards.append(2, b"3")
+        await run_until_idle()
+        assert shards.sent == [[], [b"1", b"2"], [b"3"]]
+        shards.calls[2].commit(b"3")
+        await third
+
+
 async def test_retry_delay_of_initial_writer_does_not_resend_after_handover() -> None:
     async with fake_shards() as shards:
         shards.shard_count = 1
@@ -242,6 +261,20 @@ def watch_of(world: World, target: str) -> FakeWatch:
     return next(call for call in reversed(world.calls) if call.target == target)
 
 
+async def test_follows_split_and_its_rollback() -> None:
+    original, split = make_topology("n1", "n1", "original", 1, n1="seed"), make_report(0, "n1")
+    split.origin = "original"
+    async with test_routing.discovering("seed") as world:
+        world.first_responses["seed"] = original
+        await world.start()
+        for report, shard_count in ((split, 3), (original, 1), (make_report(0, "n1"), 1)):
+            world.first_responses["seed"] = report
+            watch_of(world, "seed").responses.put_nowait(grpc.StatusCode.UNAVAILABLE)
+            await asyncio.sleep(PROBE_TIMEOUT_S)
+            assert world.table.slots.shard_count == shard_count
+        assert world.table.default.pin.deployment == "original"
+
+
 async def test_dials_members_of_shard_on_first_use() -> None:
     async with test_routing.discovering("seed") as world:
         await discover(world, 0, 1, 2)
@@ -330,7 +363,7 @@ async def test_stays_on_gateway() -> None:
     async with test_routing.discovering("seed") as world:
         world.first_responses["seed"] = pb.TopologyResponse(cluster="d", node="gateway")
         await world.start()
-        world.table.set_slots(SLOTS)
+        world.table.slots = SLOTS
         assert {world.table.routes_for(path).choose_for_writes(0) for path in PATHS} == {"seed"}
         await settle()
         assert world.called_targets == ["seed"]
@@ -375,7 +408,7 @@ async def test_live_read_moves_to_member_of_its_shard() -> None:
     follower = Follower(table, stub, tuple)
     pages = follower.follow(PATHS[1], "start", 0)
     assert (await anext(pages)).next_offset == "first of seed"
-    table.set_slots(SLOTS)
+    table.slots = SLOTS
     table.routes_for(PATHS[1]).set_members(["member"])
     calls["seed"].push("2")
     assert [(await anext(pages)).next_offset for _ in range(2)] == ["2", "first of member"]
