@@ -18,6 +18,9 @@ DIRECTORY_SLOT = SLOTS
 
 MAX_SHARDS = 256
 
+SHARD_PORT_STRIDE = 200
+"""The distance between the ports of consecutive shards. It clears the ports of ``cluster up`` and of a gateway."""
+
 DIRECTORY_STREAM = "__ds/directory"
 SIGNING_KEY_STREAM = "__ds/signing-keys"
 REVOCATION_STREAM = "__ds/revocations"

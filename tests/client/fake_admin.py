@@ -13,6 +13,9 @@ from durable_streams_proto.v1.admin_pb2 import (
     DiagnoseResponse,
     MemberStatus,
     OwnerUsage,
+    SetWriteModeRequest,
+    SetWriteModeResponse,
+    ShardWriteMode,
     StatusRequest,
     StatusResponse,
     UsageRequest,
@@ -41,6 +44,7 @@ def status(*, leader_confirmed: bool = True) -> StatusResponse:
         applied_index=1204,
         disk_free_bytes=20 * GIB,
         disk_size_bytes=100 * GIB,
+        write_mode="writable",
     )
     learner = NodeStatusResponse(
         node="n3",
@@ -72,6 +76,8 @@ class FakeAdminNode(AdminServicer):
         self.status_response = status_response
         self.change_requests: list[MemberChangeRequest] = []
         self.status_requests: list[StatusRequest] = []
+        self.mode_requests: list[SetWriteModeRequest] = []
+        self.shard_modes = [ShardWriteMode(mode="writable")]
         self.target = ""
         self.owners: list[OwnerUsage] = []
         """The usage of each owner, sorted by name."""
@@ -82,6 +88,10 @@ class FakeAdminNode(AdminServicer):
             context.abort(grpc.StatusCode.UNAVAILABLE, "this node has not joined a cluster yet: waits for n2")
         assert self.status_response is not None
         return self.status_response
+
+    def SetWriteMode(self, request: SetWriteModeRequest, context: Any) -> SetWriteModeResponse:  # noqa: N802
+        self.mode_requests.append(request)
+        return SetWriteModeResponse(shards=self.shard_modes)
 
     def Usage(self, request: UsageRequest, context: Any) -> UsageResponse:  # noqa: N802
         remaining = [usage for usage in self.owners if usage.owner > request.after]

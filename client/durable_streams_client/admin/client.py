@@ -10,7 +10,7 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import grpc
 
@@ -32,6 +32,8 @@ from durable_streams_proto.v1.admin_pb2 import (
     PurgeRequest,
     PurgeResponse,
     ReleaseHoldRequest,
+    SetWriteModeRequest,
+    SetWriteModeResponse,
     StatusRequest,
     StatusResponse,
     UsageRequest,
@@ -190,9 +192,7 @@ class Admin:
             async with asyncio.timeout(self._timeout_s):
                 for target in self._targets:
                     try:
-                        async with self._connect(target) as channel:
-                            status = AdminStub(channel).Status
-                            response = await status(request, timeout=STATUS_TIMEOUT_S, metadata=self._metadata())
+                        response = await self._fetch_status(target, request)
                     except (grpc.aio.AioRpcError, OSError) as error:
                         _raise_if_unauthorized(error)
                         _raise_if_invalid(error)
@@ -206,6 +206,10 @@ class Admin:
         if stale:
             return max(stale, key=lambda response: sum(each.leader_confirmed for each in response.shards))
         raise _unreachable_error(failures)
+
+    async def _fetch_status(self, target: str, request: StatusRequest) -> StatusResponse:
+        async with self._connect(target) as channel:
+            return await AdminStub(channel).Status(request, timeout=STATUS_TIMEOUT_S, metadata=self._metadata())
 
     async def usage(self) -> list[OwnerUsage]:
         """Return the storage used by each stream owner, according to one node of each shard.
@@ -267,6 +271,70 @@ class Admin:
             f"the purge is incomplete on {failures}. Next step: bring these members back, or remove them and delete "
             "their data directories; then purge again"
         )
+
+    async def set_write_mode(
+        self, mode: Literal["writable", "read-only", "sealed"], *, unseal: bool = False
+    ) -> list[str]:
+        """Set the write mode of every shard. The call is safe to repeat.
+
+        Args:
+            mode: The new mode. A shard that is not writable serves reads, and rejects writes with a retryable error.
+                Seal a deployment before the final backup from which its successor is restored.
+            unseal: Also change the mode of sealed shards, which otherwise stay sealed.
+
+        Returns:
+            The mode of each shard afterwards.
+
+        Raises:
+            AdminError: No target responded, the targets belong to different deployments, a shard did not confirm the
+                change, or a sealed shard refused to become writable. In the last two cases, the message names the
+                shards, and all others have the new mode.
+        """
+
+        async def send(_target: str, channel: grpc.aio.Channel) -> SetWriteModeResponse:
+            request = SetWriteModeRequest(mode=mode, unseal=unseal)
+            return await AdminStub(channel).SetWriteMode(request, metadata=self._metadata())
+
+        targets = await self._verify_targets()
+        async with AsyncExitStack() as stack:
+            shards = (await self._try_targets(stack, targets, send, self._timeout_s)).shards
+        sealed = [f"shard {number}" for number, shard in enumerate(shards) if shard.mode == "sealed"]
+        if sealed and mode == "writable":
+            raise AdminError(
+                f"a final backup has sealed {', '.join(sealed)}. A successor that was restored from that backup may "
+                "have accepted writes, which this deployment lacks. Next step: if you meant the successor, correct "
+                "--target. Add --unseal only if there is no successor, or if you have stopped it permanently and it "
+                "has accepted no writes"
+            )
+        if failures := [f"shard {number}: {shard.error}" for number, shard in enumerate(shards) if shard.error]:
+            raise AdminError(
+                f"{len(failures)} of {len(shards)} shards did not confirm the mode {mode}: {'; '.join(failures)}. "
+                "Next step: start the members that are down, and repeat the command"
+            )
+        return [shard.mode for shard in shards]
+
+    async def _verify_targets(self) -> list[str]:
+        """Return the targets that respond. Raises AdminError unless they belong to exactly one deployment."""
+        deployments, failures = dict[str, str](), list[str]()
+
+        async def identify(target: str) -> None:
+            try:
+                deployments[target] = (await self._fetch_status(target, StatusRequest(members_only=True))).cluster
+            except (grpc.aio.AioRpcError, OSError) as error:
+                _raise_if_unauthorized(error)
+                failures.append(f"{target}: {_describe_error(error)}")
+
+        await asyncio.gather(*map(identify, self._targets))
+        if not deployments:
+            raise _unreachable_error(failures)
+        if len(set(deployments.values())) > 1:
+            found = ", ".join(f"{target}: {cluster or 'unknown'}" for target, cluster in sorted(deployments.items()))
+            raise AdminError(
+                f"the targets belong to different deployments ({found}); nothing was changed. Next step: stop the "
+                "nodes of the deployment that you no longer use. If you restored a backup on several hosts, keep one "
+                "of them, and start the others with --join and an empty data directory"
+            )
+        return list(deployments)
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[Checkpoints]:

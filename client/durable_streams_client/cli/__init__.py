@@ -8,7 +8,8 @@ commands through the ``durable_streams.commands`` entry point, so this package n
 - ``streams``, ``prefixes``, ``import_export``, ``bench``, ``subscriptions``, ``token``, ``completion``: the client
   commands.
 - ``postgres``: the options of Postgres Sync. ``postgres_sync``, ``postgres_slot``: its actions, which import psycopg.
-- ``admin``, ``backup``, ``admin_output``: the operator commands. Only these import gRPC when they are loaded.
+- ``admin``, ``backup``, ``membership``, ``admin_output``: the operator commands. Only these import gRPC when they are
+  loaded.
 
 This package may import the rest of the SDK. No other SDK package imports it.
 """

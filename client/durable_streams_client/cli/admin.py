@@ -10,19 +10,19 @@ import tarfile
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from functools import partial
+from typing import Final
 
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.admin.purge import PurgeProgress
-from durable_streams_client.cli import admin_output, argtypes, backup, common
+from durable_streams_client.cli import admin_output, argtypes, backup, common, membership
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import AdminError
 from durable_streams_proto.slots import MAX_SHARDS
-from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 
 _EPILOG = """\
 Any node accepts these commands on its --grpc address, and forwards changes to the leader. If the deployment has several
-shards, status and members show all of them, and a change needs --shard.
+shards, status and members show all of them, and a change needs --shard NUMBER or --shard all.
 
 examples:
   durable-streams admin status
@@ -30,6 +30,7 @@ examples:
   durable-streams admin add n4=d:4439      # after starting durable-streams serve --node n4 --join ... on d
   durable-streams admin remove n2
   durable-streams admin transfer n3        # before stopping the leader
+  durable-streams admin transfer --from n2 --shard all
   durable-streams admin backup create /mnt/backups --keep 7
   durable-streams admin usage              # storage per owner
   durable-streams admin doctor             # write a support bundle
@@ -40,13 +41,15 @@ _STATUS = """\
 Show the leader and, for each member: readiness, term, first and last log index, committed and applied index, disk
 space, and LAG, the number of committed entries that the member is not known to have stored. The contacted node waits
 up to two seconds for the others. The exit code is 1 if the cluster or one of its shards has no confirmed leader, or if
-a member rejects appends, for example because the leader's disk is full. Otherwise it is 0, even if members are down.
+a member rejects appends, for example because the leader's disk is full or the deployment is read-only. Otherwise it is
+0, even if members are down.
 """
 _MEMBERS = "List the voters and learners. A learner receives the log but does not count towards a quorum."
 _ADD = """\
 Add a node that was started on an empty data directory with --join. HOST:PEERPORT is its peer listener. Such a node
 normally joins by itself; use this command if it cannot reach its --join addresses. The node starts as a learner and
 becomes a voter five seconds after it has caught up. It replaces an unreachable member of the same name.
+With --shard all, shard K uses PEERPORT plus 200 times K, as serve --shards does.
 """
 _USAGE = """\
 Show the number of streams and stored bytes per owner, largest first. Only streams created while the nodes had an
@@ -59,10 +62,17 @@ erase-within. Each member may rewrite its whole store. The command prints progre
 members; --timeout applies only to each request. If a member is unreachable, the command names it and exits with 1.
 Existing backups, and data that a fork still inherits, are not erased.
 """
+_READ_ONLY = """\
+Make every shard read-only, or writable again. A read-only deployment serves reads and membership changes. It rejects
+writes with 503 and Retry-After, and its TTLs and leases do not run out. The mode survives restarts. If a shard is down,
+the command changes the others, names the shard and exits with 1; repeat it later. It changes nothing if the --target
+addresses belong to different deployments, so list all hosts after a split.
+"""
 _PROMOTE = "Promote a learner that has caught up to voter. This is automatic unless it was added with --learner."
 _REMOVE = """\
 Remove a member permanently. Stop its process afterwards. Its data directory cannot rejoin, but the node can join again
 with an empty one. If the member is the leader, another node takes over. A reachable majority of voters must remain.
+--shard all skips the shards that have no such member, so it can be repeated.
 """
 _DOCTOR = """\
 Write a support bundle: the cluster status and, for every reachable node, its settings, health checks, metrics, recent
@@ -71,7 +81,7 @@ log lines, tasks and platform. This also works without a leader.
 _TRANSFER = (
     "Transfer leadership to NODE, or to the most up-to-date voter. Requests are delayed briefly but do not fail."
 )
-_SHARD_HELP = "the shard to change; required if the deployment has several"
+_SHARD_HELP = "the shard to change, or all; required if the deployment has several"
 
 _Action = Callable[[argparse.Namespace], Coroutine[None, None, str]]
 
@@ -86,16 +96,27 @@ def configure(parser: CommandParser) -> None:
         _add_options(child)
         return child
 
-    def add_shard_action(name: str, summary: str, description: str, shard_help: str = _SHARD_HELP) -> CommandParser:
+    def add_change(name: str, summary: str, description: str) -> CommandParser:
         child = add_action(name, summary, description)
-        child.add_argument("--shard", metavar="NUMBER", type=_parse_shard, help=shard_help)
+        child.add_argument("--shard", metavar="NUMBER|all", type=_parse_shard_or_all, help=_SHARD_HELP)
         return child
 
-    add_shard_action("status", "show the status of the cluster and its members", _STATUS, "show only this shard")
-    add_shard_action("members", "list the members", _MEMBERS, "list only the members of this shard")
+    add_action("status", "show the status of the cluster and its members", _STATUS).add_argument(
+        "--shard", metavar="NUMBER", type=_parse_shard, help="show only this shard"
+    )
+    add_action("members", "list the members", _MEMBERS).add_argument(
+        "--shard", metavar="NUMBER", type=_parse_shard, help="list only the members of this shard"
+    )
     add_action("usage", "show storage use per owner", _USAGE)
     add_action("purge", "erase deleted data from all disks now", _PURGE)
-    add = add_shard_action("add", "add a member", _ADD)
+    read_only = add_action("read-only", "reject or accept writes on all shards", _READ_ONLY)
+    read_only.add_argument("state", choices=("on", "off"), help="on rejects writes, and off accepts them")
+    read_only.add_argument(
+        "--unseal",
+        action="store_true",
+        help="undo backup create --final; safe only if no successor is running or has accepted writes",
+    )
+    add = add_change("add", "add a member", _ADD)
     add.add_argument(
         "member", metavar="NODE=HOST:PEERPORT", type=_parse_member, help="the node's name and peer address"
     )
@@ -103,15 +124,11 @@ def configure(parser: CommandParser) -> None:
     add_action("doctor", "write a support bundle", _DOCTOR).add_argument(
         "--file", metavar="FILE", help="a new file (default durable-streams-doctor-TIME.tar.gz), or - for stdout"
     )
-    add_shard_action("promote", "promote a learner to voter", _PROMOTE).add_argument(
-        "node", metavar="NODE", help="a learner"
-    )
-    add_shard_action("remove", "remove a member permanently", _REMOVE).add_argument(
-        "node", metavar="NODE", help="a member"
-    )
-    add_shard_action("transfer", "transfer leadership", _TRANSFER).add_argument(
-        "node", metavar="NODE", nargs="?", help="a voter (default: the most up-to-date one)"
-    )
+    add_change("promote", "promote a learner to voter", _PROMOTE).add_argument("node", metavar="NODE", help="a learner")
+    add_change("remove", "remove a member permanently", _REMOVE).add_argument("node", metavar="NODE", help="a member")
+    transfer = add_change("transfer", "transfer leadership", _TRANSFER)
+    transfer.add_argument("node", metavar="NODE", nargs="?", help="a voter (default: the most up-to-date one)")
+    transfer.add_argument("--from", dest="source", metavar="NODE", help="change only the shards that this node leads")
     _configure_backup(parser.add_command("backup", "create, list and verify backups"))
 
 
@@ -131,6 +148,9 @@ def _configure_backup(parser: CommandParser) -> None:
         type=argtypes.positive_int,
         help="afterwards, delete all but the newest N backups of this deployment",
     )
+    create.add_argument(
+        "--final", action="store_true", help="seal the deployment, so that it accepts no write after this backup"
+    )
     _add_options(create)
     common.add_output_option(add_action("list", "list the backups", "List the backups."))
     verify = add_action("verify", "verify the checksums of backups", backup.VERIFY)
@@ -140,7 +160,6 @@ def _configure_backup(parser: CommandParser) -> None:
             "--rate",
             metavar="SIZE",
             type=argtypes.size,
-            default=backup.DEFAULT_RATE,
             help="maximum bytes read per second (default 50MiB)",
         )
 
@@ -161,6 +180,10 @@ def _parse_shard(text: str) -> int:
     if not (text.isascii() and text.isdigit() and int(text) < MAX_SHARDS):
         raise argparse.ArgumentTypeError(f"{text!r} is not a shard number from 0 to {MAX_SHARDS - 1}")
     return int(text)
+
+
+def _parse_shard_or_all(text: str) -> int | str:
+    return text if text == membership.ALL_SHARDS else _parse_shard(text)
 
 
 def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
@@ -196,27 +219,14 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
         case "purge":
             names = await admin.purge(_print_purge_progress)
             return (json.dumps({"purged": names}) if as_json else printable(f"purged {', '.join(names)}")) + "\n"
-        case "transfer":
-            return await _transfer(admin, options.node, options.shard, as_json=as_json)
+        case "read-only":
+            mode: Final = "read-only" if options.state == "on" else "writable"
+            modes = await admin.set_write_mode(mode, unseal=options.unseal)
+            return (json.dumps({"write_modes": modes}) if as_json else admin_output.describe_write_modes(modes)) + "\n"
         case "doctor":
             return await _doctor(admin, options.file, as_json=as_json)
-        case "add":
-            node, address = options.member
-            member = Member(node=node, address=address, auto_promote=not options.learner)
-            result = await admin.change_membership(MemberChangeRequest(join=member, shard=options.shard))
-        case "promote":
-            node = options.node
-            result = await admin.change_membership(MemberChangeRequest(promote=node, shard=options.shard))
-        case "remove":
-            node = options.node
-            result = await admin.change_membership(MemberChangeRequest(remove=node, shard=options.shard))
-        case other:
-            raise AssertionError(other)
-    return (
-        admin_output.change_json(result)
-        if as_json
-        else f"{printable(result.message) or _describe_member(node, options.shard, result)}\n"
-    )
+        case _:
+            return await membership.execute(action, admin, options)
 
 
 def _print_purge_progress(progress: PurgeProgress) -> None:
@@ -231,18 +241,6 @@ async def _status(admin: Admin, shard: int | None, *, as_json: bool) -> str:
         sys.stdout.flush()
         raise AdminError(failure)
     return text
-
-
-async def _transfer(admin: Admin, transferee: str | None, shard: int | None, *, as_json: bool) -> str:
-    await admin.change_membership(MemberChangeRequest(transfer=transferee or "", shard=shard))
-    status = await admin.wait_for_leader(shard)
-    if transferee not in (None, status.leader):
-        raise AdminError(
-            f"the leader in term {status.term} is {status.leader}, not {transferee}. Next step: retry the transfer"
-        )
-    if as_json:
-        return admin_output.leader_json(status)
-    return f"{status.leader} is the leader{'' if shard is None else f' of shard {shard}'} in term {status.term}\n"
 
 
 async def _doctor(admin: Admin, path: str | None, *, as_json: bool) -> str:
@@ -293,18 +291,3 @@ def _sanitize_name(name: str) -> str:
     """Sanitize a name from a node so that it cannot escape its directory in the archive."""
     sanitized = "".join(char if char.isalnum() or char in "-_." else "_" for char in name)
     return sanitized.lstrip(".") or "_"
-
-
-def _describe_member(node: str, shard: int | None, response: MemberChangeResponse) -> str:
-    """Describe the member's state after the change."""
-    member = next((candidate for candidate in response.members if candidate.node == node), None)
-    if member is None and shard is not None:
-        return f"{node} was removed from shard {shard}. You can stop that shard's process on {node} and delete its data"
-    if member is None:
-        return f"{node} was removed from the cluster. You can stop its process and delete its data directory"
-    if member.voter:
-        return f"{node} is a voter"
-    if member.auto_promote:
-        return f"{node} is a learner and will be promoted when it has caught up: see durable-streams admin status"
-    option = "" if shard is None else f" --shard {shard}"
-    return f"{node} is a learner. To promote it, run: durable-streams admin promote {node}{option}"

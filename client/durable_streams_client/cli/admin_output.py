@@ -13,6 +13,7 @@ _ROLES: Mapping[int, str] = {
     NodeStatusResponse.CANDIDATE: "candidate",
     NodeStatusResponse.LEADER: "leader",
 }
+_READ_ONLY_MODES = ("read-only", "sealed")
 _GIB = 2**30
 _STALE_NOTICE = "the contacted node could not reach a leader, so this information may be stale"
 _BUNDLE_NOTICE = (
@@ -34,9 +35,12 @@ def status_text(response: StatusResponse) -> str:
             name = f"{row.member.node} of shard {group.shard}" if group.HasField("shard") else row.member.node
             if not row.reachable:
                 notes.append(f"{name} is unreachable: {row.error}")
-            if row.report.append_rejection:
+            if row.report.append_rejection and row.report.write_mode not in _READ_ONLY_MODES:
                 notes.append(f"{name} is rejecting appends: {row.report.append_rejection}")
             notes += [f"{name} is not ready: {reason}" for reason in row.report.not_ready]
+    if is_read_only(response):
+        notes.append(describe_write_modes([_write_mode(group) or "unknown" for group in _groups(response)]))
+    notes += _old_prefix_notes(response)
     table = _member_table(response, header.split(" "), _status_row)
     return _join_sections(*_status_summary(response), table, [*map(printable, notes)])
 
@@ -51,9 +55,26 @@ def status_failure(response: StatusResponse) -> str | None:
 
     if leaderless := [group for group in _groups(response) if not group.leader_confirmed]:
         return describe("no confirmed leader", leaderless, "start the unreachable members")
+    if sealed := [group for group in _groups(response) if _write_mode(group) == "sealed"]:
+        next_step = "switch to the successor, or see --unseal in durable-streams admin read-only --help"
+        return describe("sealed for a final backup", sealed, next_step)
+    if read_only := [group for group in _groups(response) if is_read_only(group)]:
+        return describe("read-only mode is on", read_only, "to accept writes, run durable-streams admin read-only off")
     if rejecting := [group for group in _groups(response) if _is_rejecting_appends(group)]:
         return describe("appends are rejected", rejecting, "remove the cause that the status reports")
     return None
+
+
+def is_read_only(response: StatusResponse) -> bool:
+    """Return whether any shard in the response is known to be read-only or sealed."""
+    return any(_write_mode(group) in _READ_ONLY_MODES for group in _groups(response))
+
+
+def describe_write_modes(modes: Sequence[str]) -> str:
+    """Return a line with the common write mode of the shards, or with the mode of each if they differ."""
+    if len(set(modes)) == 1:
+        return f"write mode: {modes[0]}"
+    return "write mode: " + ", ".join(f"{mode} on shard {shard}" for shard, mode in enumerate(modes))
 
 
 def members_text(response: StatusResponse) -> str:
@@ -112,6 +133,8 @@ def _shard_row(shard: StatusResponse) -> Sequence[str]:
 def _shard_state(shard: StatusResponse) -> str:
     if not shard.leader_confirmed:
         return "unavailable"
+    if (mode := _write_mode(shard)) and mode in _READ_ONLY_MODES:
+        return mode
     if _is_rejecting_appends(shard):
         return "rejecting appends"
     if any(row.report.bucket.upload_failing or row.report.bucket.lost_blocks for row in shard.members):
@@ -127,10 +150,18 @@ def _count_reachable(group: StatusResponse) -> str:
     return f"{sum(row.reachable for row in group.members)} of {len(group.members)}"
 
 
+def _latest_report(group: StatusResponse) -> NodeStatusResponse | None:
+    """Return the report of the most up-to-date member, or None if no member responded."""
+    reports = [row.report for row in group.members if row.reachable]
+    return max(reports, key=lambda report: report.applied_index, default=None)
+
+
 def _count_streams(shard: StatusResponse) -> int | None:
-    """Return the number of streams according to the most up-to-date member, or None if no member responded."""
-    reports = [row.report for row in shard.members if row.reachable]
-    return max(reports, key=lambda report: report.applied_index).streams if reports else None
+    return report.streams if (report := _latest_report(shard)) else None
+
+
+def _write_mode(group: StatusResponse) -> str | None:
+    return report.write_mode if (report := _latest_report(group)) else None
 
 
 def _group_notes(group: StatusResponse) -> list[str]:
@@ -163,6 +194,15 @@ def _bucket_notes(group: StatusResponse) -> list[str]:
         notes.append(f"{bucket.lost_blocks} reads found a missing or damaged block; the logs name the objects")
     name = f"bucket of shard {group.shard}" if group.HasField("shard") else "bucket"
     return [f"{name}: {note}" for note in notes]
+
+
+def _old_prefix_notes(response: StatusResponse) -> list[str]:
+    if urls := response.unused_prefixes:
+        advice = "you can remove these prefixes once the old cluster is discarded, unless another copy of it uses them"
+        return [*(f"bucket: this deployment no longer needs {url}" for url in urls), f"bucket: {advice}"]
+    if count := sum(bucket.inherited_objects for bucket in map(_merge_bucket_status, response.shards) if bucket):
+        return [f"bucket: {count} inherited objects remain in total; keep all old prefixes, because shards share them"]
+    return []
 
 
 def _member_table(
@@ -219,6 +259,8 @@ def _state(row: MemberStatus) -> str:
         return "unreachable"
     if row.report.draining:
         return "draining"
+    if row.report.write_mode in _READ_ONLY_MODES:
+        return row.report.write_mode
     if row.report.append_rejection:
         return "rejecting appends"
     return "not ready" if row.report.not_ready else "ready"
@@ -231,14 +273,18 @@ def status_json(response: StatusResponse) -> str:
     """Return the full status. The fields of an unreachable member are null."""
 
     def describe(group: StatusResponse) -> dict[str, object]:
-        fields = _cluster_fields(group)
+        fields = _cluster_fields(group) | {"write_mode": _write_mode(group)}
         if group.HasField("shard"):
             fields |= {"state": _shard_state(group), "streams": _count_streams(group)}
         if (bucket := _merge_bucket_status(group)) is not None:
-            fields["bucket"] = {name: getattr(bucket, name) for name in bucket.DESCRIPTOR.fields_by_name}
+            values = {name: getattr(bucket, name) for name in bucket.DESCRIPTOR.fields_by_name}
+            fields["bucket"] = values | {"old_prefixes": list(bucket.old_prefixes)}
         return fields | {"members": [_member_fields(row.member) | _status_fields(row) for row in group.members]}
 
-    return _groups_json(response, describe)
+    document = _describe_groups(response, describe)
+    if not response.HasField("shard"):
+        document["unused_prefixes"] = list(response.unused_prefixes)
+    return format_json(document)
 
 
 def members_json(response: StatusResponse) -> str:
@@ -248,40 +294,42 @@ def members_json(response: StatusResponse) -> str:
         summary = {"cluster": group.cluster, "leader_confirmed": group.leader_confirmed}
         return summary | _members_field(row.member for row in group.members)
 
-    return _groups_json(response, describe)
+    return format_json(_describe_groups(response, describe))
 
 
-def change_json(response: MemberChangeResponse) -> str:
+def change_fields(response: MemberChangeResponse) -> dict[str, object]:
     """Return the membership after a change."""
-    return _json({"cluster": response.cluster, "message": response.message} | _members_field(response.members))
+    return {"cluster": response.cluster, "message": response.message} | _members_field(response.members)
 
 
 def usage_json(owners: Sequence[OwnerUsage]) -> str:
     """Return the storage use of each owner."""
     rows = [{"owner": usage.owner, "streams": usage.streams, "stored_bytes": usage.stored_bytes} for usage in owners]
-    return _json({"owners": rows})
+    return format_json({"owners": rows})
 
 
-def leader_json(response: StatusResponse) -> str:
+def leader_fields(response: StatusResponse) -> dict[str, object]:
     """Return the leader and its term."""
-    return _groups_json(response, _cluster_fields)
+    return _describe_groups(response, _cluster_fields)
 
 
 def doctor_json(files: Mapping[str, Iterable[str]], failures: Mapping[str, str], file: str) -> str:
     """Return the path of a support bundle, the files that it holds for each node, and the unreachable addresses."""
     nodes = {node: sorted(texts) for node, texts in sorted(files.items())}
-    return _json({"file": file, "nodes": nodes, "unreachable": dict(sorted(failures.items()))})
+    return format_json({"file": file, "nodes": nodes, "unreachable": dict(sorted(failures.items()))})
 
 
-def _groups_json(response: StatusResponse, describe: Callable[[StatusResponse], dict[str, object]]) -> str:
+def _describe_groups(
+    response: StatusResponse, describe: Callable[[StatusResponse], dict[str, object]]
+) -> dict[str, object]:
     """Return the description of one Raft group, or a document that lists those of all shards."""
     groups = [
         ({"shard": group.shard, "error": group.error or None} if group.HasField("shard") else {}) | describe(group)
         for group in _groups(response)
     ]
     if not response.shards:
-        return _json(groups[0])
-    return _json({"cluster": response.cluster, "leader_confirmed": response.leader_confirmed, "shards": groups})
+        return groups[0]
+    return {"cluster": response.cluster, "leader_confirmed": response.leader_confirmed, "shards": groups}
 
 
 def _cluster_fields(response: StatusResponse) -> dict[str, object]:
@@ -337,5 +385,6 @@ def _status_fields(row: MemberStatus) -> dict[str, object]:
     }
 
 
-def _json(value: object) -> str:
+def format_json(value: object) -> str:
+    """Return an indented JSON document with a final newline."""
     return json.dumps(value, indent=2) + "\n"

@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import json
 import os
+import shlex
 import sys
 from datetime import UTC, datetime
 
@@ -11,6 +12,7 @@ from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import Repository, open_repository
 from durable_streams_client.admin.client import Admin
+from durable_streams_client.cli.admin_output import is_read_only
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
 from durable_streams_client.errors import AdminError, RepositoryError
 
@@ -26,6 +28,10 @@ started.
 Files that an earlier backup of the same node contains are not read or stored again. With several shards, the backup
 covers all of them, and the command or the gateway connects to a member of each.
 Old data that the cluster keeps in a bucket is included, and each object is copied only once.
+
+--final prepares a split into more shards. It takes an ordinary backup if the deployment is writable, seals every shard,
+and then takes the final, incremental backup, to which the default --rate does not apply. A sealed deployment serves
+reads, but rejects writes until admin read-only off --unseal. The command can be repeated.
 """
 VERIFY = "Read backups and verify the checksum of each file. Only a restore tests a backup completely."
 EPILOG = """\
@@ -41,11 +47,21 @@ examples:
 
 exit codes: 0 success, 1 rejected, corrupt or unreachable, 2 usage error
 """
+_UNSEAL_COMMAND = "durable-streams admin read-only off --unseal"
+_FINAL_NEXT_STEPS = f"""\
+This backup is final. The deployment is sealed: it serves reads and rejects writes. To split it into N shards:
+  1. On one host, run: durable-streams admin restore {{repository}} NEW_DIR --backup {{backup_id}} --split-into N
+  2. Stop all old nodes, and keep their data directories.
+  3. Start that host with --shards N --data-dir NEW_DIR. Start the others with --shards N, --join and empty directories.
+  4. Run: durable-streams admin read-only off
+To go back before step 4, stop any new nodes, start the old ones, and run: {_UNSEAL_COMMAND}
+"""
 
 
 async def execute(action: str, options: argparse.Namespace) -> str:
     """Perform the action and return the text to print. Raises AdminError."""
-    if os.getpriority(os.PRIO_PROCESS, 0) < NICENESS:
+    is_urgent = action == "create" and options.final  # Writers wait for a final backup.
+    if not is_urgent and os.getpriority(os.PRIO_PROCESS, 0) < NICENESS:
         os.setpriority(os.PRIO_PROCESS, 0, NICENESS)
     try:
         repository = await asyncio.to_thread(open_repository, options.repository, os.environ)
@@ -61,7 +77,7 @@ async def execute(action: str, options: argparse.Namespace) -> str:
                     _verify,
                     repository,
                     options.backup,
-                    operations.RateLimiter(options.rate),
+                    operations.RateLimiter(options.rate or DEFAULT_RATE),
                     asyncio.get_running_loop(),
                 )
     except RepositoryError as error:
@@ -69,12 +85,12 @@ async def execute(action: str, options: argparse.Namespace) -> str:
 
 
 async def _create(repository: Repository, options: argparse.Namespace) -> str:
-    admin, started_at = Admin(options.target, options.timeout, options.token, options.tls), datetime.now(UTC)
-    with ProgressBar(sys.stderr.isatty()) as bar:
-        async with operations.backup_marker(repository, started_at, _report_waiting), admin.checkpoints() as source:
-            manifest = await operations.create_backup(
-                source.cluster, source.shards, repository, started_at, bar.advance, options.rate
-            )
+    admin = Admin(options.target, options.timeout, options.token, options.tls)
+    if options.final:
+        manifest, summary = await _take_final_backup(admin, repository, options.rate)
+        summary += _FINAL_NEXT_STEPS.format(repository=shlex.quote(options.repository), backup_id=manifest.id)
+    else:
+        manifest, summary = await _take_backup(admin, repository, options.rate or DEFAULT_RATE)
     deleted = []
     if options.keep:
         deleted = await asyncio.to_thread(
@@ -82,13 +98,49 @@ async def _create(repository: Repository, options: argparse.Namespace) -> str:
         )
     if options.output == "json":
         return _format_json([manifest])
+    return summary + "".join(f"deleted: {backup_id}\n" for backup_id in deleted)
+
+
+async def _take_backup(admin: Admin, repository: Repository, rate: int | None) -> tuple[Manifest, str]:
+    """Take one backup, and return its manifest and a summary line."""
+    started_at = datetime.now(UTC)
+    with ProgressBar(sys.stderr.isatty()) as bar:
+        async with operations.backup_marker(repository, started_at, _report_waiting), admin.checkpoints() as source:
+            manifest = await operations.create_backup(
+                source.cluster, source.shards, repository, started_at, bar.advance, rate
+            )
     shard_count = len(manifest.shards)
     origin = f"{shard_count} shards" if shard_count > 1 else f"{manifest.shards[0].node} at index {manifest.index}"
     summary = (
         f"{manifest.id}: {_format_size(manifest.size)} from {origin}; "
         f"{_format_size(bar.transferred_bytes)} transferred\n"
     )
-    return summary + "".join(f"deleted: {backup_id}\n" for backup_id in deleted)
+    return manifest, summary
+
+
+async def _take_final_backup(admin: Admin, repository: Repository, rate: int | None) -> tuple[Manifest, str]:
+    """Seal the deployment and back it up. While it is still writable, copy the bulk of the data first."""
+    if not is_read_only(await admin.status()):
+        _, summary = await _take_backup(admin, repository, rate or DEFAULT_RATE)
+        sys.stderr.write(f"durable-streams: preliminary backup {summary}")
+    # Print the way back now, because the process may be interrupted or killed.
+    sys.stderr.write(f"durable-streams: sealing the deployment; to undo that, run {_UNSEAL_COMMAND}\n")
+    state = "Some or all shards may be sealed and read-only"
+    try:
+        await admin.set_write_mode("sealed")
+        state = "The deployment is sealed and read-only"
+        manifest, summary = await _take_backup(admin, repository, rate)
+    except (AdminError, RepositoryError, OSError) as error:
+        raise AdminError(
+            f"the final backup failed: {error}. {state}. To continue, repeat this command. To accept writes again, "
+            f"run {_UNSEAL_COMMAND}"
+        ) from error
+    if not manifest.is_final:
+        raise AdminError(
+            f"backup {manifest.id} is not final, because a shard was unsealed meanwhile. Next step: repeat this "
+            f"command, or make all shards writable with {_UNSEAL_COMMAND}"
+        )
+    return manifest, summary
 
 
 def _report_waiting() -> None:
@@ -135,13 +187,12 @@ def _format_table(backups: list[Manifest]) -> str:
             str(backup.index),
             _format_size(backup.size),
             backup.shards[0].version,
+            "yes" if backup.is_final else "no",
         )
         for backup in backups
     ]
-    return (
-        "\n".join(format_table_lines([("BACKUP", "TAKEN AT", "CLUSTER", "NODE", "INDEX", "SIZE", "VERSION"), *rows]))
-        + "\n"
-    )
+    header = ("BACKUP", "TAKEN AT", "CLUSTER", "NODE", "INDEX", "SIZE", "VERSION", "FINAL")
+    return "\n".join(format_table_lines([header, *rows])) + "\n"
 
 
 def _format_json(backups: list[Manifest]) -> str:
@@ -154,6 +205,7 @@ def _format_json(backups: list[Manifest]) -> str:
             "bytes": backup.size,
             "files": len(backup.files),
             "version": backup.shards[0].version,
+            "final": backup.is_final,
         }
         for backup in backups
     ]

@@ -8,8 +8,10 @@ Modules:
     traffic: Samples of the traffic counters, which are part of the status.
     checkpoint: Streams a store checkpoint for a backup.
     holds: Forwards the holds of a backup to the shards.
+    write_mode: Makes all shards read-only, sealed or writable.
     erasure: Removes deleted data from the files, periodically and on request.
     restore: Builds a data directory from a backup.
+    split: Creates the store of a new shard from the checkpoint of its parent.
     offline: Inspects and recovers the data directories of stopped nodes.
 
 May depend on ``service``, ``membership`` and lower layers, but not on the HTTP or gRPC layers.

@@ -28,7 +28,7 @@ from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.data_dir import CHECKPOINT_DIR
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.streams.commands import RepairObject
+from durable_streams_cluster.streams.commands import RepairObject, WriteMode
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
@@ -79,6 +79,9 @@ class CheckpointService:
             DataLoss: A requested object is missing from the bucket, or damaged.
             BadRequest: A requested file index is out of range.
         """
+        if self._cleanup_task is not None:
+            # A final backup follows its preliminary one at once, and is incremental only on the same node.
+            await asyncio.shield(self._cleanup_task)
         if self._is_busy:
             raise Overloaded("a backup is already in progress on this node; try another node", 60)
         self._is_busy = True
@@ -128,6 +131,8 @@ class CheckpointService:
             feature_level=FEATURE_LEVEL,
             shard_count=applied.group.shard_count,
             generation_floor=applied.group.generation_floor,
+            next_stream_id=applied.group.next_stream_id,
+            is_sealed=applied.group.write_mode is WriteMode.SEALED,
         )
         prefixes = await asyncio.to_thread(_add_objects, manifest, rows)
         manifest.files.extend(await asyncio.to_thread(lambda: list(_list_files(self._checkpoint_dir))))

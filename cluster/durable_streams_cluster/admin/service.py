@@ -10,6 +10,7 @@ from durable_streams_cluster.admin.erasure import PurgeRequester
 from durable_streams_cluster.admin.holds import HoldForwarder
 from durable_streams_cluster.admin.shards import ShardAdmin
 from durable_streams_cluster.admin.usage import UsageLister
+from durable_streams_cluster.admin.write_mode import WriteModeSetter
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
@@ -23,6 +24,8 @@ from durable_streams_proto.v1.admin_pb2 import (
     PurgeResponse,
     ReleaseHoldRequest,
     ReleaseHoldResponse,
+    SetWriteModeRequest,
+    SetWriteModeResponse,
     StatusResponse,
     UsageRequest,
     UsageResponse,
@@ -38,6 +41,7 @@ class AdminBackend:
     usage: UsageLister
     holds: HoldForwarder
     purges: PurgeRequester
+    write_modes: WriteModeSetter
     checkpoints: CheckpointService | None
     """None if the node does not support backups."""
 
@@ -107,6 +111,10 @@ class AdminService:
     async def purge(self, request: PurgeRequest) -> PurgeResponse:
         """Request a purge on every shard."""
         return await self._joined.purges.purge(request)
+
+    async def set_write_mode(self, request: SetWriteModeRequest) -> SetWriteModeResponse:
+        """Set the write mode of every shard."""
+        return await self._joined.write_modes.set_mode(request)
 
     async def diagnose(self) -> Mapping[str, str]:
         """Return the files of a diagnostics bundle, by name."""

@@ -55,6 +55,21 @@ def describe_remote_shard(node: ShardedNode, shard: int) -> RemoteShard:
     )
 
 
+def list_unused_prefixes(shards: Sequence[StatusResponse]) -> list[str]:
+    """Return the URLs of the old bucket prefixes that no shard needs, given the status of all shards.
+
+    The shards of a split share old prefixes, so the list is empty until every shard has taken over its objects.
+    """
+    buckets = []
+    for shard in shards:
+        reported = [row.report.bucket for row in shard.members if row.report.HasField("bucket")]
+        if not shard.leader_confirmed or not reported or any(bucket.inherited_objects for bucket in reported):
+            return []
+        buckets += reported
+    claimed = {bucket.prefix for bucket in buckets}  # A shard may not have replaced the old prefix yet.
+    return sorted({f"{bucket.url}/{old}" for bucket in buckets for old in bucket.old_prefixes if old not in claimed})
+
+
 class ShardAdmin:
     """The dispatcher of admin operations to the shards that they address.
 
@@ -87,7 +102,10 @@ class ShardAdmin:
         if shard is not None:
             self._check_exists(shard)
         if self._shard_count == 1:
-            return await self._reporter.cluster_status(members_only=members_only)
+            status = await self._reporter.cluster_status(members_only=members_only)
+            response = StatusResponse(unused_prefixes=list_unused_prefixes([status]))
+            response.MergeFrom(status)
+            return response
         if shard is not None:
             return await self._shard_status(shard, members_only)
         shards = await asyncio.gather(*(self._shard_status(each, members_only) for each in range(self._shard_count)))
@@ -96,6 +114,7 @@ class ShardAdmin:
             node=self._reporter.node,
             leader_confirmed=all(each.leader_confirmed for each in shards),
             shards=shards,
+            unused_prefixes=list_unused_prefixes(shards),
         )
 
     async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
@@ -103,7 +122,8 @@ class ShardAdmin:
         # This node's shard is no default: behind a shared port or a load balancer, the caller did not choose it.
         if self._shard_count > 1 and not request.HasField("shard"):
             rule = f"is required, because the deployment has {self._shard_count} shards"
-            raise BadRequest("shard", f"{rule}. Next step: pass one from 0 to {self._shard_count - 1}, as in --shard 0")
+            hint = f"pass one from 0 to {self._shard_count - 1}, as in --shard 0, or pass --shard all"
+            raise BadRequest("shard", f"{rule}. Next step: {hint}")
         shard = request.shard
         self._check_exists(shard)
         if shard == self._shards.shard:

@@ -120,6 +120,7 @@ class StatusReporter:
             append_rejection=self._driver.admission.probe(),
             traffic=self._traffic(),
             streams=state.streams,
+            write_mode=state.write_mode.value,
             erasure=self._eraser.status() if self._eraser else ErasureStatus(completed_purge=state.last_purge),
             bucket=self._bucket() if self._bucket else None,
             followers=[FollowerProgress(node=node, match_index=progress.match) for node, progress in followers.items()],

@@ -110,6 +110,7 @@ class ColdTier:
             live_objects=state.live_objects,
             live_bytes=state.live_bytes,
             inherited_objects=state.inherited_objects,
+            old_prefixes=state.old_prefixes,
             upload_failing=self.uploader.is_failing,
             lost_blocks=self._reader.lost_count,
         )

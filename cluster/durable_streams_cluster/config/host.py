@@ -10,9 +10,8 @@ from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.limits import MIB, MIN_CONNECTIONS, MemoryShares
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import Address
+from durable_streams_proto.slots import SHARD_PORT_STRIDE
 
-SHARD_PORT_STRIDE = 200
-"""The distance between the ports of consecutive shards. It clears the ports of ``cluster up`` and of a gateway."""
 _GRPC_AFTER_PEER = 2
 """The distance from a shard's peer port to its own gRPC port. By default, the ops port lies between them."""
 _MAX_PORT = 65535

@@ -73,6 +73,7 @@ class DriverCollector:
         rejected_help = "1 while this node's admission control rejects even the smallest append."
         yield gauge("appends_rejected", rejected_help, bool(driver.admission.probe()))
         state = replica.store.committed.group_state()
+        yield gauge("read_only", "1 while this shard is read-only or sealed.", state.is_read_only)
         counts = {"user": state.streams, "internal": state.internal_streams}
         streams_help = "Streams on this replica. Internal ones hold Yjs documents, subscriptions and proxied responses."
         yield gauge("streams", streams_help, counts, "kind")

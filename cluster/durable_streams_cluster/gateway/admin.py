@@ -13,7 +13,7 @@ from durable_streams_cluster.api.shards import ControlCalls
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.gateway.topology import TopologyWatcher
-from durable_streams_cluster.grpc_api.control_admin import HOLD, PURGE, RELEASE, STATUS, TRANSFER
+from durable_streams_cluster.grpc_api.control_admin import HOLD, PURGE, RELEASE, SET_WRITE_MODE, STATUS, TRANSFER
 from durable_streams_cluster.grpc_api.errors import RpcFailure
 from durable_streams_cluster.grpc_api.link import SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
@@ -24,7 +24,7 @@ from durable_streams_proto.v1.streams_pb2 import Error
 STATUS_TIMEOUT_S = 9.0
 """Timeout of a status request, including retries. A node responds within 8.5 s even if other shards hang."""
 CHANGE_TIMEOUT_S = 15.0
-"""Timeout of a leadership transfer or a purge request, including retries."""
+"""Timeout of a leadership transfer, a purge request or a change of the write mode, including retries."""
 HOLD_TIMEOUT_S = 9.0
 """Timeout of a hold or its release, including retries. A node responds within 8 s, and the client waits for 12 s."""
 
@@ -61,6 +61,13 @@ class RemoteAdmin:
         """Request a purge through any reachable node."""
         body = await self._calls.call(PURGE, request.SerializeToString(), timeout_s=CHANGE_TIMEOUT_S, may_repeat=True)
         return pb.PurgeResponse.FromString(body)
+
+    async def set_write_mode(self, request: pb.SetWriteModeRequest) -> pb.SetWriteModeResponse:
+        """Set the write mode through any reachable node."""
+        body = await self._calls.call(
+            SET_WRITE_MODE, request.SerializeToString(), timeout_s=CHANGE_TIMEOUT_S, may_repeat=True
+        )
+        return pb.SetWriteModeResponse.FromString(body)
 
     async def relay_checkpoint(self, shard: int, authorization: str | None, read: ReadFn, send: SendFn) -> None:
         """Relay a ``Checkpoint`` call to the first member of the shard that creates one.

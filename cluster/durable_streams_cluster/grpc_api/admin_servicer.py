@@ -42,6 +42,10 @@ class CommonOperations(Protocol):
         """Request a purge on every shard, without waiting for the members."""
         ...
 
+    async def set_write_mode(self, request: pb.SetWriteModeRequest) -> pb.SetWriteModeResponse:
+        """Set the write mode of every shard. Raises BadRequest if the mode is unknown."""
+        ...
+
 
 class GatewayOperations(CommonOperations, Protocol):
     """The part of the Admin API that a gateway serves. It may be exposed more widely, so it changes no members."""
@@ -94,7 +98,7 @@ def add_admin_service(server: grpc.aio.Server, operations: AdminOperations, runn
 
 
 def add_gateway_methods(server: grpc.aio.Server, operations: GatewayOperations, runner: RpcRunner) -> None:
-    """Register only the methods that ``admin status``, ``admin purge`` and ``admin backup`` need."""
+    """Register only the methods that ``admin status``, ``purge``, ``read-only`` and ``backup`` need."""
 
     async def checkpoint(context: Context) -> None:
         shard, authorization = requested_shard(context), read_metadata(context, AUTHORIZATION)
@@ -115,6 +119,7 @@ def _common_handlers(operations: CommonOperations) -> _UnaryHandlers:
         "Hold": operations.hold,
         "ReleaseHold": operations.release,
         "Purge": operations.purge,
+        "SetWriteMode": operations.set_write_mode,
     }
 
 

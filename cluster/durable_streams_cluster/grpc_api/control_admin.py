@@ -11,7 +11,13 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.grpc_api.admin_servicer import AdminOperations, serve_status
 from durable_streams_cluster.grpc_api.fields import decode_request
-from durable_streams_proto.v1.admin_pb2 import HoldRequest, PurgeRequest, ReleaseHoldRequest, StatusRequest
+from durable_streams_proto.v1.admin_pb2 import (
+    HoldRequest,
+    PurgeRequest,
+    ReleaseHoldRequest,
+    SetWriteModeRequest,
+    StatusRequest,
+)
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest
 
 STATUS = Method("admin.status", bytes, bytes)
@@ -20,6 +26,7 @@ TRANSFER = Method("admin.transfer_leadership", bytes, bytes)
 HOLD = Method("admin.hold", bytes, bytes)
 RELEASE = Method("admin.release_hold", bytes, bytes)
 PURGE = Method("admin.purge", bytes, bytes)
+SET_WRITE_MODE = Method("admin.set_write_mode", bytes, bytes)
 
 
 def serve_admin_calls(admin: AdminOperations, calls: CallServer, gateway: Principal) -> None:
@@ -42,3 +49,4 @@ def serve_admin_calls(admin: AdminOperations, calls: CallServer, gateway: Princi
     calls.serve(HOLD, partial(handle, HoldRequest, admin.hold))
     calls.serve(RELEASE, partial(handle, ReleaseHoldRequest, admin.release))
     calls.serve(PURGE, partial(handle, PurgeRequest, admin.purge))
+    calls.serve(SET_WRITE_MODE, partial(handle, SetWriteModeRequest, admin.set_write_mode))

@@ -16,6 +16,7 @@ from durable_streams_cluster.admin.shards import ShardAdmin, describe_remote_sha
 from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
+from durable_streams_cluster.admin.write_mode import WriteModeSetter
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.cold_tier.ownership import Placement
@@ -325,6 +326,7 @@ class NodeServices(Generic[F]):
             usage=UsageLister(driver.group.view, shards),
             holds=HoldForwarder(shards),
             purges=PurgeRequester(driver.group, shards),
+            write_modes=WriteModeSetter(driver.group, shards),
             checkpoints=checkpoints,
         )
 

@@ -114,7 +114,7 @@ groups:
             Appends will soon be rejected. Expand the volume, delete streams, or reduce retention (retain-bytes,
             retain-age or ttl in the prefixes setting).
       - alert: DurableStreamsAppendsRejected
-        expr: durable_streams_appends_rejected == 1
+        expr: durable_streams_appends_rejected == 1 unless durable_streams_read_only == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -122,6 +122,14 @@ groups:
           description: >-
             Run `durable-streams admin status` to find the cause. If disk space is low, reads and deletes still work:
             expand the volumes or delete streams.
+      - alert: DurableStreamsReadOnly
+        expr: max by (namespace, job, shard) (durable_streams_read_only) == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ with $labels.shard }}Shard {{ . }}{{ else }}The cluster{{ end }} is read-only."
+          description: >-
+            Writers get 503. Finish the split or the maintenance, and then run `durable-streams admin read-only off`.
       - alert: DurableStreamsDiskFull
         expr: durable_streams_disk_writes_rejected == 1 or durable_streams_follower_disk_full == 1
         for: 5m
@@ -242,8 +250,8 @@ groups:
         annotations:
           summary: "{{ with $labels.shard }}Shard {{ . }}{{ else }}The cluster{{ end }} still needs {{ $value }} objects under an old bucket prefix."
           description: >-
-            This is expected after an unsafe recovery or a move, until the sweep has copied them. Do not delete the old
-            prefix. Otherwise, look for a running copy of the cluster.
+            This is expected after a split, an unsafe recovery or a move, until the sweep has copied them. Do not delete
+            the old prefix. Otherwise, look for a running copy of the cluster.
       - alert: DurableStreamsInMemoryMode
         expr: durable_streams_storage_durable == 0
         for: 1m

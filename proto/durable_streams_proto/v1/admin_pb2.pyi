@@ -20,6 +20,76 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class SetWriteModeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODE_FIELD_NUMBER: _builtins.int
+    UNSEAL_FIELD_NUMBER: _builtins.int
+    mode: _builtins.str
+    """`writable`, `read-only` or `sealed`. A sealed shard is read-only because another deployment may have replaced it."""
+    unseal: _builtins.bool
+    """Also changes the mode of sealed shards, which otherwise stay sealed."""
+    def __init__(
+        self,
+        *,
+        mode: _builtins.str = ...,
+        unseal: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mode", b"mode", "unseal", b"unseal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetWriteModeRequest: _TypeAlias = SetWriteModeRequest  # noqa: Y015
+
+@_typing.final
+class SetWriteModeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardWriteMode]:
+        """The result of each shard, in order."""
+
+    def __init__(
+        self,
+        *,
+        shards: _abc.Iterable[Global___ShardWriteMode] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["shards", b"shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetWriteModeResponse: _TypeAlias = SetWriteModeResponse  # noqa: Y015
+
+@_typing.final
+class ShardWriteMode(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MODE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    mode: _builtins.str
+    """The shard's mode after the request. Empty if `error` is set."""
+    error: _builtins.str
+    """Why the shard did not confirm the request. Its mode may have changed nevertheless."""
+    def __init__(
+        self,
+        *,
+        mode: _builtins.str = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "mode", b"mode"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardWriteMode: _TypeAlias = ShardWriteMode  # noqa: Y015
+
+@_typing.final
 class PurgeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -237,6 +307,8 @@ class CheckpointManifest(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     GENERATION_FLOOR_FIELD_NUMBER: _builtins.int
     SHARD_COUNT_FIELD_NUMBER: _builtins.int
+    NEXT_STREAM_ID_FIELD_NUMBER: _builtins.int
+    IS_SEALED_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     node: _builtins.str
     instance_id: _builtins.int
@@ -252,6 +324,10 @@ class CheckpointManifest(_message.Message):
     """An upper bound on the offset generations in the checkpoint."""
     shard_count: _builtins.int
     """The number of shards in the deployment. A backup needs one checkpoint of each."""
+    next_stream_id: _builtins.int
+    """The lowest stream ID that the shard may still allocate."""
+    is_sealed: _builtins.bool
+    """Whether the shard was sealed, so that it accepts no write after the checkpoint."""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckpointFile]: ...
     def __init__(
@@ -267,10 +343,12 @@ class CheckpointManifest(_message.Message):
         files: _abc.Iterable[Global___CheckpointFile] | None = ...,
         generation_floor: _builtins.int = ...,
         shard_count: _builtins.int = ...,
+        next_stream_id: _builtins.int = ...,
+        is_sealed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "node", b"node", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "is_sealed", b"is_sealed", "next_stream_id", b"next_stream_id", "node", b"node", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -466,8 +544,8 @@ Global___StatusRequest: _TypeAlias = StatusRequest  # noqa: Y015
 
 @_typing.final
 class StatusResponse(_message.Message):
-    """The status of one Raft group, or of all shards. In the latter case, only `shards`, `node`, `cluster` (that of shard 0)
-    and `leader_confirmed` (true if it is for every shard) are set.
+    """The status of one Raft group, or of all shards. In the latter case, only `shards`, `node`, `cluster` (that of shard 0),
+    `unused_prefixes` and `leader_confirmed` (true if it is for every shard) are set.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -481,6 +559,7 @@ class StatusResponse(_message.Message):
     SHARD_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
+    UNUSED_PREFIXES_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The cluster ID."""
     leader: _builtins.str
@@ -500,6 +579,12 @@ class StatusResponse(_message.Message):
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___StatusResponse]:
         """The status of each shard, in order. Empty if the deployment has one shard, or if the request named one."""
 
+    @_builtins.property
+    def unused_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The URLs of the old bucket prefixes that the deployment no longer needs. Empty unless this message covers all
+        shards, each has a confirmed leader, and none has inherited objects. The old cluster may still need these prefixes.
+        """
+
     def __init__(
         self,
         *,
@@ -512,10 +597,11 @@ class StatusResponse(_message.Message):
         shard: _builtins.int | None = ...,
         error: _builtins.str = ...,
         shards: _abc.Iterable[Global___StatusResponse] | None = ...,
+        unused_prefixes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "cluster", b"cluster", "error", b"error", "leader", b"leader", "leader_confirmed", b"leader_confirmed", "members", b"members", "node", b"node", "shard", b"shard", "shards", b"shards", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "cluster", b"cluster", "error", b"error", "leader", b"leader", "leader_confirmed", b"leader_confirmed", "members", b"members", "node", b"node", "shard", b"shard", "shards", b"shards", "term", b"term", "unused_prefixes", b"unused_prefixes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015

@@ -75,6 +75,11 @@ class AdminStub(object):
                 request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.PurgeRequest.SerializeToString,
                 response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.PurgeResponse.FromString,
                 _registered_method=True)
+        self.SetWriteMode = channel.unary_unary(
+                '/durable_streams.v1.Admin/SetWriteMode',
+                request_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.SetWriteModeRequest.SerializeToString,
+                response_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.SetWriteModeResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServicer(object):
@@ -143,6 +148,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SetWriteMode(self, request, context):
+        """Sets the write mode of all shards. A shard that fails does not affect the others. The call is safe to repeat.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -185,6 +197,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Purge,
                     request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.PurgeRequest.FromString,
                     response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.PurgeResponse.SerializeToString,
+            ),
+            'SetWriteMode': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetWriteMode,
+                    request_deserializer=durable__streams__proto_dot_v1_dot_admin__pb2.SetWriteModeRequest.FromString,
+                    response_serializer=durable__streams__proto_dot_v1_dot_admin__pb2.SetWriteModeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -403,6 +420,33 @@ class Admin(object):
             '/durable_streams.v1.Admin/Purge',
             durable__streams__proto_dot_v1_dot_admin__pb2.PurgeRequest.SerializeToString,
             durable__streams__proto_dot_v1_dot_admin__pb2.PurgeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetWriteMode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/durable_streams.v1.Admin/SetWriteMode',
+            durable__streams__proto_dot_v1_dot_admin__pb2.SetWriteModeRequest.SerializeToString,
+            durable__streams__proto_dot_v1_dot_admin__pb2.SetWriteModeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -61,6 +61,8 @@ class AdminStub:
     """Requests that all members of all shards erase the data that was deleted before this call, and returns without
     waiting for them. Status reports their progress. The call is safe to repeat.
     """
+    SetWriteMode: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetWriteModeRequest, _admin_pb2.SetWriteModeResponse]
+    """Sets the write mode of all shards. A shard that fails does not affect the others. The call is safe to repeat."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -94,6 +96,8 @@ class AdminAsyncStub(AdminStub):
     """Requests that all members of all shards erase the data that was deleted before this call, and returns without
     waiting for them. Status reports their progress. The call is safe to repeat.
     """
+    SetWriteMode: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetWriteModeRequest, _admin_pb2.SetWriteModeResponse]  # type: ignore[assignment]
+    """Sets the write mode of all shards. A shard that fails does not affect the others. The call is safe to repeat."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -172,5 +176,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """Requests that all members of all shards erase the data that was deleted before this call, and returns without
         waiting for them. Status reports their progress. The call is safe to repeat.
         """
+
+    @_abc_1.abstractmethod
+    def SetWriteMode(
+        self,
+        request: _admin_pb2.SetWriteModeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetWriteModeResponse, _abc.Awaitable[_admin_pb2.SetWriteModeResponse]]:
+        """Sets the write mode of all shards. A shard that fails does not affect the others. The call is safe to repeat."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

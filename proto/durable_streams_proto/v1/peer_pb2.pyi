@@ -338,6 +338,7 @@ class NodeStatusResponse(_message.Message):
     APPEND_REJECTION_FIELD_NUMBER: _builtins.int
     ERASURE_FIELD_NUMBER: _builtins.int
     BUCKET_FIELD_NUMBER: _builtins.int
+    WRITE_MODE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     instance_id: _builtins.int
     version: _builtins.str
@@ -360,6 +361,8 @@ class NodeStatusResponse(_message.Message):
     """The number of streams on this replica, without internal ones."""
     append_rejection: _builtins.str
     """Why the node rejects even the smallest append. Empty if it admits appends. Only the leader checks its disk space."""
+    write_mode: _builtins.str
+    """The shard's write mode on this replica: `writable`, `read-only` or `sealed`."""
     @_builtins.property
     def not_ready(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The failing checks of /readyz, with their explanations. Empty if the node is ready."""
@@ -399,10 +402,11 @@ class NodeStatusResponse(_message.Message):
         append_rejection: _builtins.str = ...,
         erasure: Global___ErasureStatus | None = ...,
         bucket: Global___BucketStatus | None = ...,
+        write_mode: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bucket", b"bucket", "erasure", b"erasure", "traffic", b"traffic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "bucket", b"bucket", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "erasure", b"erasure", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_rejection", b"append_rejection", "applied_index", b"applied_index", "bucket", b"bucket", "committed_index", b"committed_index", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "draining", b"draining", "erasure", b"erasure", "first_index", b"first_index", "followers", b"followers", "instance_id", b"instance_id", "last_index", b"last_index", "leader", b"leader", "node", b"node", "not_ready", b"not_ready", "role", b"role", "streams", b"streams", "term", b"term", "traffic", b"traffic", "version", b"version", "write_mode", b"write_mode"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -421,6 +425,7 @@ class BucketStatus(_message.Message):
     INHERITED_OBJECTS_FIELD_NUMBER: _builtins.int
     UPLOAD_FAILING_FIELD_NUMBER: _builtins.int
     LOST_BLOCKS_FIELD_NUMBER: _builtins.int
+    OLD_PREFIXES_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The member's `bucket` setting."""
     prefix: _builtins.str
@@ -434,6 +439,10 @@ class BucketStatus(_message.Message):
     """Whether an attempt of the member's running upload has failed. Only the leader uploads."""
     lost_blocks: _builtins.int
     """The member's attempts to read a missing or damaged block since it started."""
+    @_builtins.property
+    def old_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The prefixes from which the shard has inherited objects. After a split, several shards share an old prefix."""
+
     def __init__(
         self,
         *,
@@ -444,10 +453,11 @@ class BucketStatus(_message.Message):
         inherited_objects: _builtins.int = ...,
         upload_failing: _builtins.bool = ...,
         lost_blocks: _builtins.int = ...,
+        old_prefixes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["inherited_objects", b"inherited_objects", "live_bytes", b"live_bytes", "live_objects", b"live_objects", "lost_blocks", b"lost_blocks", "prefix", b"prefix", "upload_failing", b"upload_failing", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inherited_objects", b"inherited_objects", "live_bytes", b"live_bytes", "live_objects", b"live_objects", "lost_blocks", b"lost_blocks", "old_prefixes", b"old_prefixes", "prefix", b"prefix", "upload_failing", b"upload_failing", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

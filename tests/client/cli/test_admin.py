@@ -8,7 +8,7 @@ import pytest
 
 from durable_streams_client.admin import client as admin_client
 from durable_streams_client.cli import main as command
-from durable_streams_proto.v1.admin_pb2 import OwnerUsage
+from durable_streams_proto.v1.admin_pb2 import OwnerUsage, ShardWriteMode
 from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeRequest, MemberChangeResponse
 from tests.client.fake_admin import N1, N2, N3, FakeAdminNode, serve_nodes, status
 
@@ -75,6 +75,31 @@ def test_status_fails_without_a_confirmed_leader(capsys: pytest.CaptureFixture[s
     out, err = capsys.readouterr()
     assert "2 of 3 members reachable" in out
     assert "no confirmed leader. Next step" in err
+
+
+# --- Write mode
+
+
+def test_read_only_off_refuses_targets_of_different_deployments(
+    closed_address: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    other = status()
+    other.cluster = "c-2"
+    new, old = FakeAdminNode(status_response=status()), FakeAdminNode(status_response=other)
+    with serve_nodes(new, old) as targets:
+        assert run("read-only", "off", "--target", targets) == 1
+        assert f"{old.target}: c-2" in capsys.readouterr().err
+        assert new.mode_requests == old.mode_requests == []
+        assert run("read-only", "off", "--target", f"{closed_address},{new.target}") == 0
+    assert capsys.readouterr().out == "write mode: writable\n"
+
+
+def test_read_only_names_the_shard_that_is_down(capsys: pytest.CaptureFixture[str]) -> None:
+    node = FakeAdminNode(status_response=status())
+    node.shard_modes = [ShardWriteMode(mode="read-only"), ShardWriteMode(error="no leader")]
+    with serve_nodes(node) as target:
+        assert run("read-only", "on", "--target", target) == 1
+    assert "1 of 2 shards did not confirm the mode read-only: shard 1: no leader" in capsys.readouterr().err
 
 
 # --- Target selection

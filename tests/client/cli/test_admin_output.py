@@ -83,7 +83,14 @@ def test_strips_control_characters() -> None:
 def test_status_json() -> None:
     document = json.loads(admin_output.status_json(status()))
     leader, unreachable, learner = document.pop("members")
-    assert document == {"cluster": "c-1", "leader": "n1", "term": 7, "leader_confirmed": True}
+    assert document == {
+        "cluster": "c-1",
+        "leader": "n1",
+        "term": 7,
+        "leader_confirmed": True,
+        "write_mode": "writable",
+        "unused_prefixes": [],
+    }
     assert leader == {
         "node": "n1",
         "instance_id": "9223372036854775783",
@@ -140,4 +147,37 @@ def test_status_shows_latest_bucket_state_and_problems_of_all_members() -> None:
         "inherited_objects": 5,
         "upload_failing": True,
         "lost_blocks": 3,
+        "old_prefixes": [],
     }
+
+
+def two_shards() -> StatusResponse:
+    response = StatusResponse(cluster="c-1", leader_confirmed=True, shards=[status(), status()])
+    for number, shard in enumerate(response.shards):
+        shard.shard = number
+    return response
+
+
+def test_status_names_the_mode_of_each_shard_if_they_differ() -> None:
+    response = two_shards()
+    first, second = (shard.members[0].report for shard in response.shards)
+    first.write_mode, second.write_mode = "writable", "read-only"
+    second.append_rejection = "this deployment is read-only"
+    text = admin_output.status_text(response)
+    assert "write mode: writable on shard 0, read-only on shard 1" in text
+    assert "rejecting appends" not in text
+    assert "read-only mode is on: shard 1. Next step" in str(admin_output.status_failure(response))
+
+
+def test_status_sums_the_inherited_objects_of_all_shards() -> None:
+    response = two_shards()
+    for shard in response.shards:
+        shard.members[0].report.bucket.inherited_objects = 3
+    assert "6 inherited objects remain in total; keep all old prefixes" in admin_output.status_text(response)
+
+
+def test_status_lists_unused_prefixes() -> None:
+    response = two_shards()
+    response.unused_prefixes.append("s3://b/p/objects-0")
+    assert "no longer needs s3://b/p/objects-0\n" in admin_output.status_text(response)
+    assert json.loads(admin_output.status_json(response))["unused_prefixes"] == ["s3://b/p/objects-0"]

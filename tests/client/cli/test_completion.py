@@ -59,7 +59,7 @@ CREDENTIAL_FLAGS = ["--token", "--ca", "--cert", "--key"]
         (
             "admin ",
             [
-                *("status", "members", "add", "promote", "remove", "transfer", "usage", "purge", "doctor"),
+                *("status", "members", "add", "promote", "remove", "transfer", "usage", "purge", "read-only", "doctor"),
                 *("recover", "backup", "restore", "verify"),
             ],
         ),

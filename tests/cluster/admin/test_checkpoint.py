@@ -72,6 +72,22 @@ async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path
         assert not (tmp_path / "checkpoint").exists()
 
 
+async def test_next_checkpoint_waits_for_cleanup_of_previous_one(tmp_path: Path) -> None:
+    async with checkpoint_service(tmp_path) as (checkpoints, _):
+        first, second = FakeClient(), FakeClient()
+        second.can_request.set()
+        has_finished = asyncio.Event()
+
+        async def request_nothing() -> None:
+            has_finished.set()
+
+        serve_task = asyncio.create_task(checkpoints.serve(request_nothing, first.send))
+        await has_finished.wait()
+        await checkpoints.serve(second.read, second.send)
+        await serve_task
+        assert second.responses[0].manifest.next_stream_id == 2
+
+
 async def test_rejects_idle_client_and_invalid_file_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "IDLE_TIMEOUT_S", 0.01)
     async with checkpoint_service(tmp_path) as (checkpoints, _):

@@ -4,13 +4,19 @@ import asyncio
 
 import pytest
 
-from durable_streams_cluster.admin.shards import STATUS_TIMEOUT_S, RemoteShard, ShardAdmin
+from durable_streams_cluster.admin.shards import STATUS_TIMEOUT_S, RemoteShard, ShardAdmin, list_unused_prefixes
 from durable_streams_cluster.api.shards import Method, Request, Response
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_proto.slots import SlotMap
-from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
+from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
+from durable_streams_proto.v1.peer_pb2 import (
+    BucketStatus,
+    MemberChangeRequest,
+    MemberChangeResponse,
+    NodeStatusResponse,
+)
 from tests.cluster.admin.test_status import MEMBERS, FakePeerRpc, make_reporter, node_status
 
 pytestmark = pytest.mark.loop("virtual")
@@ -74,3 +80,26 @@ async def test_change_has_unknown_outcome_only_if_it_was_sent(shard: int, proble
     request = MemberChangeRequest(remove="n2", shard=shard)
     response = await make_admin(FakePeerRpc(), problem).change_membership(request)
     assert MemberChangeResponse.Result.Name(response.result) == result
+
+
+def shard_with_bucket(prefix: str, inherited_objects: int = 0, *, leader_confirmed: bool = True) -> StatusResponse:
+    bucket = BucketStatus(url="s3://b/p", prefix=prefix, inherited_objects=inherited_objects, old_prefixes=["old"])
+    members = [MemberStatus(reachable=True, report=NodeStatusResponse(bucket=bucket)), MemberStatus(error="down")]
+    return StatusResponse(leader_confirmed=leader_confirmed, members=members)
+
+
+def test_old_prefix_is_unused_once_every_shard_has_taken_over_its_objects() -> None:
+    assert list_unused_prefixes([shard_with_bucket("a"), shard_with_bucket("b")]) == ["s3://b/p/old"]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        pytest.param(shard_with_bucket("b", inherited_objects=1), id="inherited objects"),
+        pytest.param(shard_with_bucket("old"), id="no new claim"),
+        pytest.param(shard_with_bucket("b", leader_confirmed=False), id="no leader"),
+        pytest.param(StatusResponse(leader_confirmed=True), id="no report"),
+    ],
+)
+def test_old_prefix_is_kept_while_another_shard_may_need_it(other: StatusResponse) -> None:
+    assert list_unused_prefixes([shard_with_bucket("a"), other]) == []

@@ -358,6 +358,7 @@ RPCS: Mapping[str, Row] = {
     "Admin.ChangeMembership": Row(rpc("Admin.ChangeMembership", remove="n9"), "admin"),
     "Admin.Hold": Row(rpc("Admin.Hold", shard=1), "admin", allowed="BAD_REQUEST"),  # A hold would outlast the row.
     "Admin.Purge": Row(rpc("Admin.Purge"), "admin"),
+    "Admin.SetWriteMode": Row(rpc("Admin.SetWriteMode", mode="writable"), "admin"),
     "Admin.ReleaseHold": Row(rpc("Admin.ReleaseHold"), "admin"),
     "Admin.Checkpoint": Row(rpc("Admin.Checkpoint"), "admin", allowed="UNAVAILABLE"),  # The node has no files.
     "Subscriptions.CreateSubscription": Row(
@@ -473,7 +474,14 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
         # A gateway serves these without listing the service.
         table |= {
             name: RPCS[name]
-            for name in ("Admin.Status", "Admin.Hold", "Admin.ReleaseHold", "Admin.Purge", "Admin.Checkpoint")
+            for name in (
+                "Admin.Status",
+                "Admin.Hold",
+                "Admin.ReleaseHold",
+                "Admin.Purge",
+                "Admin.SetWriteMode",
+                "Admin.Checkpoint",
+            )
         }
         violations = await find_violations(deployment, server, table)
     assert not violations, "\n".join(violations)
@@ -481,7 +489,14 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
 
 # --- The calls on a gateway's links.
 
-ADMIN_METHODS = {"admin.status", "admin.transfer_leadership", "admin.hold", "admin.release_hold", "admin.purge"}
+ADMIN_METHODS = {
+    "admin.status",
+    "admin.transfer_leadership",
+    "admin.hold",
+    "admin.release_hold",
+    "admin.purge",
+    "admin.set_write_mode",
+}
 SUBSCRIPTION_OPERATIONS = "create get list last-stream-id delete link unlink skip claim ack verify-token signing-keys"
 GATEWAY_METHODS = {
     *ADMIN_METHODS,

@@ -1,23 +1,27 @@
-"""Backups and purges through a standalone gateway, with in-process nodes that require authentication."""
+"""Backups, purges and write modes through a standalone gateway, with in-process nodes that require authentication."""
 
 import asyncio
 import contextlib
 import itertools
+import json
 import shutil
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import httpx
 import jwt
 import pytest
 
 from durable_streams_client import Client
-from durable_streams_client.admin.backup.operations import create_backup, verify_backups
+from durable_streams_client.admin.backup import operations
+from durable_streams_client.admin.backup.operations import create_backup, list_backups, sort_by_age, verify_backups
 from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli import main as cli
-from durable_streams_client.errors import AdminError
+from durable_streams_client.cli.backup import DEFAULT_RATE
+from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_client.transport.grpc.transport import GrpcTransport
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.config.gateway import GatewayConfig
@@ -152,3 +156,65 @@ async def test_skips_member_that_is_down_or_of_another_shard(tmp_path: Path, mon
         async with contextlib.AsyncExitStack() as stack:
             checkpoint = await Admin([gateway], TIMEOUT_S, ADMIN_TOKEN)._first_checkpoint(stack, 1, [gateway])
         assert checkpoint.manifest.cluster != topology.deployment
+
+
+async def run_admin(gateway: str, *argv: str) -> int:
+    return await asyncio.to_thread(cli.main, ["admin", *argv, "--target", gateway, "--token", ADMIN_TOKEN], {})
+
+
+@pytest.mark.parametrize("shard_count", [1, 2])
+async def test_final_backup_seals_until_unsealed(
+    tmp_path: Path, shard_count: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    repository = tmp_path / "repository"
+    async with running_gateway(tmp_path, shard_count) as (gateway, _):
+        assert await run_admin(gateway, "backup", "create", str(repository), "--final") == 0
+        preliminary, final = sort_by_age(list_backups(FileRepository(repository)).backups)
+        assert (preliminary.is_final, final.is_final) == (False, True)
+        assert f"--backup {final.id} --split-into N" in capsys.readouterr().out
+        assert await run_admin(gateway, "read-only", "on", "-o", "json") == 0
+        assert json.loads(capsys.readouterr().out) == {"write_modes": ["sealed"] * shard_count}
+        assert await run_admin(gateway, "read-only", "off") == 1
+        assert "Add --unseal only if" in capsys.readouterr().err
+        assert await run_admin(gateway, "status") == 1
+        assert "write mode: sealed" in capsys.readouterr().out
+        assert await run_admin(gateway, "read-only", "off", "--unseal") == 0
+        assert await run_admin(gateway, "status") == 0
+        async with Client(gateway, token=GATEWAY_TOKEN) as client:
+            await client.stream("s").create()
+
+
+async def test_final_backup_can_be_repeated_after_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rates = []
+
+    async def fail_second_backup(*arguments: Any) -> Any:
+        rates.append(arguments[-1])
+        if len(rates) == 2:
+            raise RepositoryError("the disk is full")
+        return await create_backup(*arguments)
+
+    monkeypatch.setattr(operations, "create_backup", fail_second_backup)
+    command = ("backup", "create", str(tmp_path / "repository"), "--final", "-o", "json")
+    async with running_gateway(tmp_path, 2) as (gateway, _):
+        assert await run_admin(gateway, *command) == 1
+        assert "the disk is full. The deployment is sealed and read-only. To continue" in capsys.readouterr().err
+        assert await run_admin(gateway, *command) == 0
+    assert json.loads(capsys.readouterr().out)["backups"][0]["final"]
+    assert rates == [DEFAULT_RATE, None, None]
+
+
+async def test_final_backup_fails_if_unsealed_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    set_write_mode = Admin.set_write_mode
+
+    async def set_and_unseal(admin: Admin, mode: Any) -> None:
+        await set_write_mode(admin, mode)
+        await set_write_mode(admin, "writable", unseal=True)
+
+    monkeypatch.setattr(Admin, "set_write_mode", set_and_unseal)
+    async with running_gateway(tmp_path, 1) as (gateway, _):
+        assert await run_admin(gateway, "backup", "create", str(tmp_path / "repository"), "--final") == 1
+    assert "is not final" in capsys.readouterr().err

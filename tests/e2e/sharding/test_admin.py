@@ -165,3 +165,20 @@ def test_removes_member_of_one_shard_only() -> None:
             return [[member["node"] for member in shard["members"]] for shard in shards]
 
         wait_until(lambda: list_members() == [["n1", "n2", "n3"], ["n1", "n3"]], lambda: str(list_members()))
+
+
+def test_drains_and_removes_host_on_all_shards() -> None:
+    with running_cluster(shards=2) as cluster:
+        target = cluster.address("n1", "grpc", 0)
+
+        def change(*argv: str) -> Any:
+            code, output, error = admin(target, *argv, "--shard", "all", "-o", "json")
+            assert code == 0, output + error
+            return json.loads(output)["shards"]
+
+        assert len(change("promote", "n2")) == 2
+        assert [shard["leader"] for shard in change("transfer", "n2")] == ["n2", "n2"]
+        assert "n2" not in [shard["leader"] for shard in change("transfer", "--from", "n2")]
+        for _ in range(2):
+            members = [[member["node"] for member in shard["members"]] for shard in change("remove", "n2")]
+            assert members == [["n1", "n3"]] * 2

@@ -38,6 +38,10 @@ class ShardBackup:
     version: str
     feature_level: int
     files: tuple[StoredFile, ...]
+    next_stream_id: int
+    """The lowest stream ID that the shard could still allocate."""
+    is_sealed: bool
+    """Whether the shard was sealed when the checkpoint was taken."""
 
     @property
     def size(self) -> int:
@@ -63,6 +67,11 @@ class Manifest:
     def files(self) -> list[StoredFile]:
         """The files of all shards."""
         return [file for shard in self.shards for file in shard.files]
+
+    @property
+    def is_final(self) -> bool:
+        """Whether all shards were sealed, so that the deployment accepts no write after this backup."""
+        return all(shard.is_sealed for shard in self.shards)
 
     @property
     def index(self) -> int:

@@ -257,6 +257,8 @@ class _Uploader:
             version=source.version,
             feature_level=source.feature_level,
             files=tuple(files),
+            next_stream_id=source.next_stream_id,
+            is_sealed=source.is_sealed,
         )
 
     async def _store(self, file: CheckpointFile, chunks: AsyncIterator[bytes]) -> str:

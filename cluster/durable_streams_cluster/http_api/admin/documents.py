@@ -59,18 +59,21 @@ def describe_status(status: StatusResponse, gateway_traffic: Traffic | None) -> 
         "shards": [_describe_shard(shard) for shard in shards],
         "nodes": [_describe_node(shard.shard, row) for shard in shards for row in shard.members],
         "gateway": gateway,
+        "unusedPrefixes": list(status.unused_prefixes),
     }
 
 
 def _describe_shard(shard: StatusResponse) -> Json:
     reports = [row.report for row in shard.members if row.reachable]
+    latest = max(reports, key=lambda report: report.applied_index, default=None)
     return {
         "id": shard.shard,
         "leader": shard.leader or None,
         "term": shard.term,
         "leaderConfirmed": shard.leader_confirmed,
         "error": shard.error or None,
-        "streams": max(reports, key=lambda report: report.applied_index).streams if reports else None,
+        "streams": latest.streams if latest else None,
+        "writeMode": latest.write_mode if latest else None,
         "bucket": _describe_bucket([report for report in reports if report.HasField("bucket")]),
         "members": [_describe_member(row) for row in shard.members],
     }

@@ -59,7 +59,7 @@ _BUCKET = record(
         "prefix": explain(STRING, "The prefix under which the shard writes and deletes objects."),
         "liveObjects": integer(),
         "liveBytes": integer(),
-        "inheritedObjects": explain(integer(), "Live objects under old prefixes, which are needed until this is 0."),
+        "inheritedObjects": explain(integer(), "Live objects under old prefixes, which shards may share."),
         "uploadFailing": BOOLEAN,
         "lostBlocks": explain(integer(), "Attempts to read a missing or damaged block since the members started."),
     }
@@ -72,6 +72,7 @@ _SHARD = record(
         "leaderConfirmed": explain(BOOLEAN, "If false, the leader may have failed and `members` may be stale."),
         "error": explain(nullable(STRING), "Why the serving node cannot use the shard."),
         "streams": explain(nullable(integer()), "The number of streams, if a member responded."),
+        "writeMode": explain(nullable(STRING), "`writable`, `read-only` or `sealed`, if a member responded."),
         "bucket": explain(nullable(_BUCKET), "Null unless a member with a bucket responded."),
         "members": array(_MEMBER),
     }
@@ -101,6 +102,7 @@ _STATUS = record(
             nullable(record({"version": STRING, "traffic": _TRAFFIC})),
             "The gateway process that served the request. Nodes count its appends too, but not each of its readers.",
         ),
+        "unusedPrefixes": explain(array(STRING), "The URLs of the old bucket prefixes that no shard needs anymore."),
     }
 )
 _TRANSFER: Schema = {
