@@ -10,7 +10,7 @@ from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.generations import raise_generation_floor, skip_lost_generations
 from durable_streams_cluster.streams.objects import BlockId, ColdExtent
 from durable_streams_cluster.streams.outcomes import Created, NotFound, SlotNotOwned, SlotsAssigned, SlotsConflict
-from durable_streams_cluster.streams.state_machine import Applied, apply
+from durable_streams_cluster.streams.state_machine import apply
 from durable_streams_cluster.streams.view import GroupState, PutGroup
 from durable_streams_proto.slots import DIRECTORY_STREAM, MAX_SHARDS, SlotMap, slot_of
 from tests.cluster.streams.harness import Machine
@@ -82,7 +82,9 @@ def test_rejects_commands_for_stored_stream_in_slot_of_other_shard() -> None:
         c.Unpin(path, ref),
         c.ConfirmUnpin(ref),
     ):
-        assert apply(machine.store, command, c.Stamp(0, 0)) == Applied(SlotNotOwned(ref.slot, 1))
+        applied = apply(machine.store, command, c.Stamp(0, 0))
+        assert applied.outcome == SlotNotOwned(ref.slot, 1)
+        assert not applied.writes
 
 
 def test_missing_stream_in_owned_slot_is_not_found() -> None:

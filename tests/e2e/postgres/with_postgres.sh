@@ -9,8 +9,8 @@ fi
 
 version=$1
 shift
-# Tests that run as root start PostgreSQL as another user, who may be unable to enter the checkout or root's TMPDIR.
-# Only the downloads are therefore kept in the checkout.
+# Tests that run as root start PostgreSQL as another user. That user may lack access to the checkout and to root's
+# TMPDIR, so PostgreSQL is installed in /tmp. The checkout caches only the downloads.
 directory=$(unset TMPDIR && mktemp -d)
 trap 'rm -rf "$directory"' EXIT
 trap 'exit 130' INT TERM
