@@ -1,13 +1,10 @@
 """The leader's task that moves old data to the bucket. With a bucket, it takes the place of the packer."""
 
-import asyncio
-
 from durable_streams_cluster.cold_tier.ownership import PrefixOwner
 from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.service.packer import Pacer, StreamSelector
-from durable_streams_cluster.service.prefix_rewriter import PAUSE_S
 from durable_streams_cluster.streams import offloading, packing
 
 MAX_WAIT_S = 3600.0
@@ -29,19 +26,20 @@ class Offloader:
         self._pacer = pacer
 
     async def run_round(self) -> None:
-        """Offload successive batches of streams, until a batch has nothing to offload."""
+        """Offload successive batches of streams, until a batch has nothing to offload or has a failure."""
         await self._owner.check_url()  # Do not build objects that cannot be uploaded.
         has_progress = True
-        while has_progress and self._group.is_active_leader:
-            has_progress = False
-            for path in await self._pacer.run(self._selector.next_batch()):
+        while has_progress and self._group.is_writable_leader:
+            paths, results = await self._pacer.run(self._selector.next_batch()), []
+            for path in paths:
                 with self._group.supervisor.report_errors("offloader", path=path):
-                    has_progress |= await self._offload(path)
-                if not self._group.is_active_leader:
+                    results.append(await self._offload(path))
+                if not self._group.is_writable_leader:
                     return
             is_disk_low = self._group.disk_pressure > DiskPressure.NORMAL
             await self._uploader.flush(0 if is_disk_low else min(MAX_WAIT_S, self._selector.min_age_ms / 1000))
-            await asyncio.sleep(PAUSE_S)  # Without this, an upload that fails at once would make the loop spin.
+            # A failed upload discards the blocks of other streams too, and the next batch would only rebuild them.
+            has_progress = any(results) and len(results) == len(paths)
 
     async def _offload(self, path: str) -> bool:
         for count in range(MAX_BLOCKS_PER_TURN):

@@ -2,11 +2,13 @@
 
 import asyncio
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.cold_tier import uploader
+from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
@@ -38,6 +40,19 @@ async def test_one_encrypted_object_holds_many_streams() -> None:
     assert (node.state.live_objects, node.state.live_bytes) == (1, len(content))
     assert local_bytes(node) < 20 * 300
     assert [await node.content(f"chat{number}") for number in range(20)] == 20 * [10 * BODY]
+
+
+async def test_round_ends_if_a_failed_upload_discards_its_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = await start_cold_node()
+    for path in ("first", "second"):
+        await node.write(path)
+    with monkeypatch.context() as patch:
+        patch.setattr(uploader, "MAX_OBJECT_BLOCKS", 2)
+        patch.setattr(GroupHandle, "propose", propose := Mock(side_effect=ShuttingDown("the node is draining")))
+        await asyncio.wait_for(node.collect(), AGE_S + 5)
+    assert propose.call_count == 1
+    await node.offload()
+    assert node.extents("first")
 
 
 async def test_uploads_partial_object_only_after_it_has_waited() -> None:
