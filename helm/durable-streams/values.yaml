@@ -51,8 +51,8 @@ serviceAccount:
   # -- ServiceAccount annotations, such as `eks.amazonaws.com/role-arn` for workload identity.
   annotations: {}
 
-# -- Number of shards (docs/operations/sharding.md). Each is a StatefulSet of `nodes.replicas` pods. Cannot be changed
-# after installation.
+# -- Number of shards (docs/operations/sharding.md). Each is a StatefulSet of `nodes.replicas` pods. To increase it,
+# follow "Add shards" in docs/operations/kubernetes.md.
 shards: 1
 
 nodes:
@@ -158,11 +158,16 @@ backup:
   existingClaim: ""
   # -- Number of backups to retain.
   keep: 14
-  # -- Maximum read rate per second, to limit the impact on the node's disk.
+  # -- Maximum read rate per second of scheduled backups, to limit the impact on the node's disk.
   rate: 50MiB
   # -- Backup to restore into the volume of each shard's first node: `latest` or a backup ID. Use only with
   # `helm template`; see docs/operations/kubernetes.md.
   restore: ""
+  # -- Render a Job that stops all writes and takes a final backup. Use only with `helm template`; see "Add shards" in
+  # docs/operations/kubernetes.md.
+  final: false
+  # -- Split the backup that `restore` names into `shards` shards. Use only with `helm template`.
+  split: false
   # -- Additional environment variables, such as AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and
   # AWS_SECRET_ACCESS_KEY. They take precedence over the variables from `bucket`.
   extraEnv: []

@@ -1,19 +1,31 @@
 """The chart's quorum safety checks, which inspect the live cluster during an install or upgrade."""
 
 import copy
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.helm.api_server import fake_api_server
-from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, find_all, helm, render
+from tests.helm.rendering import CHART, MINIMAL_VALUES, HelmError, Object, find_all, helm, render
 from tests.helm.test_chart import all_helm_majors
 
 pytestmark = pytest.mark.integration
 
 NAME = "rel-durable-streams"
 NAMESPACE_PATH = "/api/v1/namespaces/ns"
+
+
+def make_claims(shards: int, ordinals: Sequence[int], release: str = "rel") -> list[Object]:
+    """Return the claims that Kubernetes creates for these ordinals of every shard."""
+    claims = []
+    for stateful_set in find_all(render(settings={"shards": str(shards)}, release=release), "StatefulSet"):
+        template = stateful_set["spec"]["volumeClaimTemplates"][0]["metadata"]
+        for ordinal in ordinals:
+            metadata = template | {"name": f"{template['name']}-{stateful_set['metadata']['name']}-{ordinal}"}
+            claims.append({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata})
+    return claims
 
 
 def upgrade(
@@ -24,13 +36,15 @@ def upgrade(
     ready: str = "",
     claims: tuple[int, ...] = (),
     shards: int = 1,
+    other_claims: Sequence[Object] = (),
+    other_objects: Mapping[str, Object] | None = None,
 ) -> str:
     """Render against a fake cluster of ``shards`` shards with ``running`` replicas, or no StatefulSet if it is None.
 
     ``ready`` has one character per pod of the last shard: ``+`` for ready and ``-`` for not ready.
-    ``claims`` has the ordinals of the claims that exist in every shard.
+    ``claims`` has the ordinals of the claims that exist in every shard. ``other_objects`` are keyed by API path.
     """
-    objects: dict[str, Any] = {}
+    objects: dict[str, Any] = dict(other_objects or {})
     for stateful_set in copy.deepcopy(find_all(render(settings={"shards": str(shards)}), "StatefulSet")):
         name = stateful_set["metadata"]["name"]
         owner = {"meta.helm.sh/release-name": "rel", "meta.helm.sh/release-namespace": "ns"}
@@ -38,10 +52,9 @@ def upgrade(
         stateful_set["spec"]["replicas"] = running
         if running is not None:
             objects[f"/apis/apps/v1/namespaces/ns/statefulsets/{name}"] = stateful_set
-        for ordinal in claims:
-            metadata = stateful_set["spec"]["volumeClaimTemplates"][0]["metadata"] | {"name": f"data-{name}-{ordinal}"}
-            claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata}
-            objects[f"{NAMESPACE_PATH}/persistentvolumeclaims/{metadata['name']}"] = claim
+    claims_path, all_claims = f"{NAMESPACE_PATH}/persistentvolumeclaims", [*make_claims(shards, claims), *other_claims]
+    objects[claims_path] = {"apiVersion": "v1", "kind": "PersistentVolumeClaimList", "items": all_claims}
+    objects |= {f"{claims_path}/{claim['metadata']['name']}": claim for claim in all_claims}
     for ordinal, sign in enumerate(ready):
         conditions = [{"type": "PodScheduled", "status": "True"}, {"type": "Ready", "status": str(sign == "+")}]
         objects[f"{NAMESPACE_PATH}/pods/{name}-{ordinal}"] = {

@@ -75,9 +75,9 @@ def test_each_shard_is_restored_into_the_claim_of_its_first_node() -> None:
     for shard, name in enumerate(SHARDS):
         pod = find_one(objects, "Job", f"{name}-restore")["spec"]["template"]["spec"]
         assert f"--node {name}-0 --shards 2 --shard {shard}" in pod["containers"][0]["args"][0]
-        assert {"name": "data", "persistentVolumeClaim": {"claimName": f"data-{name}-0"}} in pod["volumes"]
+        assert {"name": "data", "persistentVolumeClaim": {"claimName": f"data-x2-{name}-0"}} in pod["volumes"]
         (template,) = find_one(objects, "StatefulSet", name)["spec"]["volumeClaimTemplates"]
-        claim = find_one(objects, "PersistentVolumeClaim", f"data-{name}-0")
+        claim = find_one(objects, "PersistentVolumeClaim", f"data-x2-{name}-0")
         assert claim["metadata"]["labels"] == template["metadata"]["labels"]
 
 

@@ -28,7 +28,7 @@
 {{- fail "ingress and httpRoute route to the gateways, but gateway.enabled is false" -}}
 {{- end -}}
 {{- with .Values.backup -}}
-{{- if and (or .enabled .restore) (not (or (hasPrefix "s3://" .repository) (and .existingClaim (hasPrefix "/backups" .repository)))) -}}
+{{- if and (or .enabled .final .restore) (not (or (hasPrefix "s3://" .repository) (and .existingClaim (hasPrefix "/backups" .repository)))) -}}
 {{- fail "backup.repository must be s3://BUCKET/PREFIX, or a path under /backups with backup.existingClaim set" -}}
 {{- end -}}
 {{- end -}}

@@ -417,7 +417,7 @@ spec:
         name: tmp
       - name: data
         persistentVolumeClaim:
-          claimName: data-rel-durable-streams-0
+          claimName: data-x2-rel-durable-streams-0
       - name: auth
         secret:
           defaultMode: 288
@@ -524,7 +524,7 @@ spec:
         name: tmp
       - name: data
         persistentVolumeClaim:
-          claimName: data-rel-durable-streams-s1-0
+          claimName: data-x2-rel-durable-streams-s1-0
       - name: auth
         secret:
           defaultMode: 288
@@ -606,7 +606,7 @@ metadata:
     app.kubernetes.io/name: durable-streams
     durable-streams/shard: '0'
     durable-streams/shard-count: '2'
-  name: data-rel-durable-streams-0
+  name: data-x2-rel-durable-streams-0
   namespace: ns
 spec:
   accessModes:
@@ -626,7 +626,7 @@ metadata:
     app.kubernetes.io/name: durable-streams
     durable-streams/shard: '1'
     durable-streams/shard-count: '2'
-  name: data-rel-durable-streams-s1-0
+  name: data-x2-rel-durable-streams-s1-0
   namespace: ns
 spec:
   accessModes:
@@ -1051,7 +1051,7 @@ spec:
           timeoutSeconds: 5
         volumeMounts:
         - mountPath: /data
-          name: data
+          name: data-x2
         - mountPath: /etc/durable-streams
           name: config
           readOnly: true
@@ -1113,7 +1113,7 @@ spec:
         app.kubernetes.io/name: durable-streams
         durable-streams/shard: '0'
         durable-streams/shard-count: '2'
-      name: data
+      name: data-x2
     spec:
       accessModes:
       - ReadWriteOnce
@@ -1280,7 +1280,7 @@ spec:
           timeoutSeconds: 5
         volumeMounts:
         - mountPath: /data
-          name: data
+          name: data-x2
         - mountPath: /etc/durable-streams
           name: config
           readOnly: true
@@ -1342,7 +1342,7 @@ spec:
         app.kubernetes.io/name: durable-streams
         durable-streams/shard: '1'
         durable-streams/shard-count: '2'
-      name: data
+      name: data-x2
     spec:
       accessModes:
       - ReadWriteOnce

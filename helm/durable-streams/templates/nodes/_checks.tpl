@@ -1,6 +1,7 @@
 {{/* Reject changes that would lose data or quorum: another shard count, unconfirmed scale-downs, restarts while nodes are down, and leftover volumes. */}}
 {{- define "ds.validateNodes" -}}
 {{- include "ds.validateShardCount" . -}}
+{{- include "ds.validateSplit" . -}}
 {{- if and (int .Values.nodes.confirmScaleDownTo) (gt (int .Values.nodes.replicas) (int .Values.nodes.confirmScaleDownTo)) -}}
 {{- fail (printf "nodes.confirmScaleDownTo is still %d from an earlier scale-down, and would silently approve the next one; set nodes.confirmScaleDownTo=0" (int .Values.nodes.confirmScaleDownTo)) -}}
 {{- end -}}
@@ -8,25 +9,15 @@
 {{- range $shard := until (int .Values.shards) -}}
 {{- with set (pick $ "Values" "Release" "Chart") "shard" $shard -}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ds.shardName" .) -}}
+{{- if not $running }}{{ include "ds.validateRestoreJob" . }}{{ end -}}
 {{- if $running -}}
 {{- include "ds.validateRollingUpdate" (dict "root" . "current" (int $running.spec.replicas)) -}}
 {{- else if and (not .Values.backup.restore) (ne (int .Values.nodes.replicas) (int .Values.nodes.confirmScaleDownTo)) -}}
-{{- $claim := printf "data-%s-%d" (include "ds.shardName" .) (int .Values.nodes.replicas) -}}
+{{- $claim := printf "%s-%d" (include "ds.claimPrefix" .) (int .Values.nodes.replicas) -}}
 {{- if lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim -}}
 {{- fail (printf "PersistentVolumeClaim %s exists: an earlier installation had more nodes. Nodes that were not removed with `admin remove` still count toward quorum, so set nodes.replicas to the earlier count. If they were removed, set nodes.confirmScaleDownTo=%d. To start from scratch, first delete all claims of that installation" $claim (int .Values.nodes.replicas)) -}}
 {{- end -}}
 {{- end -}}
-{{- end -}}
-{{- end -}}
-{{- end -}}
-
-{{/* The count decides which shard stores a stream. Volumes outlive the StatefulSets, so they are checked too. */}}
-{{- define "ds.validateShardCount" -}}
-{{- $name := include "ds.fullname" . -}}
-{{- with or (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name)) -}}
-{{- $current := dig "metadata" "labels" "durable-streams/shard-count" "1" . | int -}}
-{{- if ne $current (int $.Values.shards) -}}
-{{- fail (printf "cannot change shards from %d to %d: the shard count is fixed when the deployment is created, and %s %s already exists. Set shards=%d. For another count, install a new release and copy the streams to it. To start from scratch, first uninstall this release and delete its claims" $current (int $.Values.shards) .kind .metadata.name $current) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -8,6 +8,16 @@ number in .shard. With one shard, they add nothing to a name or to the labels.
 {{ include "ds.fullname" . }}{{ if .shard }}-s{{ .shard }}{{ end }}
 {{- end -}}
 
+{{/* Name of the claim template. Each shard count has its own claims, so adding shards leaves the old volumes intact. */}}
+{{- define "ds.dataVolume" -}}
+data{{ if gt (int .Values.shards) 1 }}-x{{ int .Values.shards }}{{ end }}
+{{- end -}}
+
+{{/* Name of the shard's claims, without the pod's ordinal. */}}
+{{- define "ds.claimPrefix" -}}
+{{ include "ds.dataVolume" . }}-{{ include "ds.shardName" . }}
+{{- end -}}
+
 {{/* The count is a label so that the volumes record it, and so that the immutable selector rejects a change. */}}
 {{- define "ds.shardLabels" -}}
 {{- if gt (int .Values.shards) 1 }}

@@ -1,4 +1,5 @@
 {{- if .Values.backup.enabled }}
+{{- $run := printf "%s --keep %d --rate %v" (include "ds.backupCommand" . | trim) (int .Values.backup.keep) .Values.backup.rate }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -25,5 +26,5 @@ spec:
             {{- end }}
             {{- include "ds.jobLabels" . | nindent 12 }}
         spec:
-          {{- include "ds.maintenancePod" (dict "root" . "resources" .Values.backup.resources "run" (include "ds.backupCommand" . | trim)) | nindent 10 }}
+          {{- include "ds.maintenancePod" (dict "root" . "resources" .Values.backup.resources "run" $run) | nindent 10 }}
 {{- end }}

@@ -2,7 +2,7 @@
 {{- range $shard := until (int .Values.shards) }}
 {{- $context := set (pick $ "Values" "Release" "Chart") "shard" $shard }}
 {{- range $ordinal := until (int $.Values.nodes.replicas) }}
-{{- $claim := printf "data-%s-%d" (include "ds.shardName" $context) $ordinal }}
+{{- $claim := printf "%s-%d" (include "ds.claimPrefix" $context) $ordinal }}
 ---
 # Mounts a node's volume for offline recovery. See "Recover from the loss of a majority" in docs/operations/kubernetes.md.
 apiVersion: v1

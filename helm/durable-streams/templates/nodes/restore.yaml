@@ -2,16 +2,18 @@
 {{- range $shard := until (int $.Values.shards) }}
 {{- $context := set (pick $ "Values" "Release" "Chart") "shard" $shard }}
 {{- $node := printf "%s-0" (include "ds.shardName" $context) }}
+{{- $claim := printf "%s-0" (include "ds.claimPrefix" $context) }}
 {{- $backupFlag := eq $backup "latest" | ternary "" (printf " --backup %s" $backup) }}
-{{- $shardFlag := eq (int $.Values.shards) 1 | ternary "" (printf " --shards %d --shard %d" (int $.Values.shards) $shard) }}
+{{- $countFlag := $.Values.backup.split | ternary "--split-into" "--shards" }}
+{{- $shardFlag := eq (int $.Values.shards) 1 | ternary "" (printf " %s %d --shard %d" $countFlag (int $.Values.shards) $shard) }}
 {{- $run := printf "exec durable-streams admin restore \"$BACKUP_REPOSITORY\" /data --node %s%s%s" $node $shardFlag $backupFlag }}
 ---
 # Restores a shard into the volume of its first node; the other nodes then join it.
-# See "Restore a backup" in docs/operations/kubernetes.md.
+# See "Restore a backup" and "Add shards" in docs/operations/kubernetes.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: "data-{{ $node }}"
+  name: {{ $claim | quote }}
   namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "ds.shardSelectorLabels" $context | nindent 4 }}
@@ -42,6 +44,6 @@ spec:
         {{- end }}
         {{- include "ds.jobLabels" $ | nindent 8 }}
     spec:
-      {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" $run "claim" (printf "data-%s" $node)) | nindent 6 }}
+      {{- include "ds.maintenancePod" (dict "root" $ "resources" $.Values.nodes.resources "run" $run "claim" $claim) | nindent 6 }}
 {{- end }}
 {{- end }}

@@ -46,7 +46,7 @@ spec:
           resources:
             {{- toYaml .Values.nodes.resources | nindent 12 }}
           volumeMounts:
-            - {name: data, mountPath: /data}
+            - {name: {{ include "ds.dataVolume" . }}, mountPath: /data}
             - {name: config, mountPath: /etc/durable-streams, readOnly: true}
             - {name: tmp, mountPath: /tmp}
             {{- include "ds.secretMounts" . | nindent 12 }}
@@ -60,7 +60,7 @@ spec:
         {{- include "ds.secretVolumes" . | nindent 8 }}
   volumeClaimTemplates:
     - metadata:
-        name: data
+        name: {{ include "ds.dataVolume" . }}
         labels:
           {{- include "ds.shardSelectorLabels" . | nindent 10 }}
         {{- with .Values.nodes.persistence.annotations }}
