@@ -92,13 +92,17 @@ def stage_chat(store: StreamStore, batch: WriteBatch, number: int, tokens: list[
     store.stage(batch, [*puts, *(write for write in writes if not isinstance(write, PutRecord))])
 
 
-def load_history(server: Server, max_chats: int, max_seconds: float) -> int:
-    """Fill the store with chats that are about a day old, and return their number."""
+def initialize_store(server: Server) -> None:
+    """Create a store with a compacted log. A new member then needs a snapshot, which includes data loaded offline."""
     with running(server):
-        # The history is not in the Raft log. Have the log compacted, so that a new member needs a snapshot.
         while read_metric(server, "raft_log_first_index") <= 1:
             for method, body in (("PUT", bytes(MIB)), ("DELETE", None)):
                 urllib.request.urlopen(urllib.request.Request(server.stream("filler"), body, method=method)).close()
+
+
+def load_history(server: Server, max_chats: int, max_seconds: float) -> int:
+    """Fill the store with chats that are about a day old, and return their number."""
+    initialize_store(server)
     tokens, chats, deadline = read_tokens(), 0, time.monotonic() + max_seconds
     with contextlib.closing(RocksKv.open(server.folder / "data", memory_budget=512 * MIB)) as kv:
         store = StreamStore(kv)
