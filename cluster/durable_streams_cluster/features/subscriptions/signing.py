@@ -116,7 +116,7 @@ class Keyring:
         self._random_bytes = random_bytes
         self._copy_path = copy_path
         self._keys: list[Key] = []
-        """The keys for signing and publishing, oldest first. Each is stored on this node's shard."""
+        """The keys for signing and publishing, oldest first. This node's shard stores each if it is writable."""
         self._keys_by_id: dict[str, Key] = {}
         """Every key that this node has read."""
         self._has_keys = asyncio.Event()
@@ -197,7 +197,13 @@ class Keyring:
                     stored, _ = await self._read(self._copy_path or SIGNING_KEY_STREAM, linearizable=linearizable)
                     self._keys = self._keys or stored
             if not self._keys:
-                await self.refresh()
+                try:
+                    await self.refresh()
+                except Unavailable:
+                    # After a split, a shard is read-only and has no copy. Use the keys that were read from shard 0.
+                    if not self._keys_by_id:
+                        raise
+                    self._keys = list(self._keys_by_id.values())
         self._has_keys.set()
 
     def _active_from_ms(self, key: Key) -> int:

@@ -13,6 +13,7 @@ from durable_streams_cluster.features.subscriptions.signing import (
     ROTATION_MS,
     Keyring,
 )
+from durable_streams_cluster.streams.commands import SetWriteMode, WriteMode
 from durable_streams_proto.slots import SIGNING_KEY_STREAM
 from tests.support.sharded import running_shards
 from tests.support.virtual_time_node import World, start_node
@@ -99,6 +100,14 @@ async def test_verifies_token_of_a_newer_key_while_shard_0_is_down() -> None:
         found_key = await verifier.find(key.issue_token("sub", 7, now_ms))
         assert found_key is not None
         assert found_key.id == key.id != old_key.id
+
+
+async def test_read_only_shard_without_a_copy_publishes_the_keys_of_shard_0() -> None:
+    async with running_shards(2) as deployment:
+        router, path = deployment.shards[1].router, deployment.path_on(1)
+        published = await Keyring(router, lambda: START_MS, Random(1).randbytes).published()
+        await deployment.shards[1].group.propose(SetWriteMode(WriteMode.READ_ONLY))
+        assert await Keyring(router, lambda: START_MS, Random(2).randbytes, path).published() == published
 
 
 async def test_any_node_verifies_token() -> None:
