@@ -3,6 +3,7 @@
 import gc
 import inspect
 import re
+import signal
 import subprocess
 import tempfile
 from collections.abc import Generator, Iterator
@@ -31,6 +32,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--rewrite", action="store_true", help="overwrite expected output in testdata/ and golden files")
     group.addoption("--seed", type=int, help="run seeded tests with this seed only, to replay a failure")
     group.addoption("--seeds", type=int, default=20, help="run seeded tests with this many seeds (default %(default)s)")
+
+
+def pytest_configure() -> None:
+    """Let child processes receive SIGINT. A shell ignores it for a background job, and children inherit that."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
