@@ -24,12 +24,14 @@ class RowChange(msgspec.Struct, gc=False):
         lsn: The commit record of the transaction, or 0 if the events are not replicated ones.
         number: The number of the ``pgoutput`` change within the transaction, starting at 1.
         is_partial: Whether the next events in this stream belong to the same change, which is a ``TRUNCATE``.
+        is_last: Whether this is the transaction's last change for its stream.
     """
 
     data: bytes
     lsn: int = 0
     number: int = 0
     is_partial: bool = False
+    is_last: bool = False
 
 
 def count_batch(queue: Iterable[RowChange], max_bytes: int) -> int:
@@ -89,7 +91,10 @@ class TransactionBuffer:
                 "CREATE TABLE changes (path, sequence, data, lsn, number, is_partial, PRIMARY KEY (path, sequence))"
             )
         for path, changes in self._changes.items():
-            rows = ((path, n, *msgspec.structs.astuple(change)) for n, change in enumerate(changes, self._spilled))
+            rows = (
+                (path, sequence, change.data, change.lsn, change.number, change.is_partial)
+                for sequence, change in enumerate(changes, self._spilled)
+            )
             self._db.executemany("INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?)", rows)
             self._spilled += len(changes)
         self._changes.clear()

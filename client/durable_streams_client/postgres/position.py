@@ -14,6 +14,12 @@ from durable_streams_client.types import Offset
 
 MAX_POSITION_BYTES = 256
 """An upper bound for the size of a position event."""
+WHOLE_TRANSACTION = 2**53 - 1
+"""The ``Position.change`` of a complete transaction. It is the largest integer that JavaScript can represent safely.
+
+A later session may find more changes in the same transaction, because it syncs a table that was ignored before. It
+must leave those to the table's snapshot, or the transaction would span two appends.
+"""
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -23,7 +29,8 @@ class Position(msgspec.Struct, frozen=True):
         epoch: The session that wrote the append.
         batch: The number of the append within that session.
         lsn: The commit record of the stream's last transaction.
-        change: The number of the last ``pgoutput`` change of that transaction that the stream contains.
+        change: The number of the last ``pgoutput`` change of that transaction that the stream contains, or
+            ``WHOLE_TRANSACTION``.
     """
 
     epoch: int

@@ -51,6 +51,7 @@ _OUTAGES = ("08", "40", "53", "55", "57", "58")
 _ACKNOWLEDGE_INTERVAL_S = 0.1
 _CATCH_UP_POLL_INTERVAL_S = 0.005
 _MAX_START_DELAY_S = 1.0
+_END = RowChange(b"")
 
 
 class _Decoder(NamedTuple):
@@ -291,7 +292,8 @@ class Replicator:
         """Pass the transaction to the writer, without yielding within a part that fits into one append."""
         for path, changes in self._transaction:
             size = 0
-            for change in changes:
+            for change, following in pairwise(chain(changes, [_END])):
+                change.is_last = following is _END
                 self._writer.write(path, change)
                 if self._index is not None:
                     self._index.add_recent(path, change.data)

@@ -30,6 +30,7 @@ from durable_streams_client.postgres.control import COMPACTION_KEY, ControlStrea
 from durable_streams_client.postgres.encoding import JSON, decode_events, encode_delete
 from durable_streams_client.postgres.position import (
     MAX_POSITION_BYTES,
+    WHOLE_TRANSACTION,
     Position,
     encode_bookkeeping,
     position_key,
@@ -262,8 +263,9 @@ class StreamWriter:
             self._remove(outbox, size)
             return
         if outbox.in_doubt is None:
-            last = next((each for each in reversed(batch) if each.lsn), None)
-            written = (last.lsn, last.number - last.is_partial) if last else outbox.written
+            written = outbox.written
+            if last := next((each for each in reversed(batch) if each.lsn), None):
+                written = last.lsn, WHOLE_TRANSACTION if last.is_last else last.number - last.is_partial
             outbox.in_doubt = Position(self._control.epoch, next(self._batch_numbers), *written), size
         position = outbox.in_doubt[0]
         body = b"[%b]" % b",".join(

@@ -265,6 +265,17 @@ async def test_skips_replayed_changes_separately_for_each_stream() -> None:
     assert await read_keys(cluster, OTHER) == ["1.2", "2.2"]
 
 
+async def test_replay_does_not_extend_a_complete_transaction() -> None:
+    """The second session also syncs a table whose changes the first one ignored."""
+    last = insert(2, 1)
+    last.is_last = True
+    async with open_written_session() as (cluster, session):
+        await session.write(last)
+    async with open_session(cluster) as session:
+        await session.write(insert(2, 1), insert(2, 2), insert(3))
+    assert await read_keys(cluster) == ["1.1", "2.1", "3.1"]
+
+
 async def test_snapshot_rows_are_not_skipped_and_keep_the_position() -> None:
     async with open_written_session() as (cluster, _):
         pass

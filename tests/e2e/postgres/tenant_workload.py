@@ -1,4 +1,4 @@
-"""A multi-tenant application similar to pgbench, which migrates its schema while it runs.
+"""A multi-tenant application, which migrates its schema while it runs. One of its clients is pgbench.
 
 Every session has a lock timeout of one second, and only the connector can cause it: each client writes its own rows, a
 migration starts only between the clients' transactions, and the server must have autovacuum turned off.
@@ -6,6 +6,7 @@ migration starts only between the clients' transactions, and the server must hav
 
 import contextlib
 import random
+import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -29,6 +30,13 @@ CREATE TABLE notes (LIKE accounts INCLUDING ALL);
 INSERT INTO accounts SELECT id, id / {CLIENTS} % {TENANTS} FROM generate_series(0, {ACCOUNTS - 1}) id;
 INSERT INTO branches SELECT id, id / {CLIENTS} FROM generate_series(0, {TENANTS * CLIENTS - 1}) id;
 INSERT INTO notes SELECT id, id % {TENANTS} FROM generate_series(0, {NOTES - 1}) id;
+"""
+_PGBENCH_SCRIPT = rf"""
+\set note random({NOTES}, {2 * NOTES})
+\set tenant random(0, {TENANTS - 1})
+SET lock_timeout = '1s';
+INSERT INTO notes VALUES (:note, :tenant) ON CONFLICT (id) DO UPDATE SET org_id = :tenant, amount = notes.amount + 1;
+SELECT sum(amount) FROM accounts WHERE org_id = :tenant;
 """
 _TRANSACTION_INTERVAL_S, _MIGRATION_INTERVAL_S = 0.02, 1.0
 _NOTES_MIGRATIONS = (
@@ -54,13 +62,14 @@ class Workload:
     """The sessions of the clients and the session that runs migrations.
 
     Attributes:
-        completed: The number of completed steps, by the keys ``transactions`` and ``migrations``.
+        completed: The number of completed steps, by the keys ``transactions``, ``pgbench`` and ``migrations``.
         failures: The statements that have failed, except by losing their connection in a restart.
     """
 
     def __init__(self, database: Database, seed: int) -> None:
         self._database, self._seed = database, seed
-        self._client_locks = [threading.Lock() for _ in range(CLIENTS)]
+        self._client_locks = [threading.Lock() for _ in range(CLIENTS + 1)]
+        """The lock of each client. The last one is that of pgbench."""
         self._is_stopped, self._is_server_up = threading.Event(), threading.Event()
         self._is_server_up.set()
         self._restarts = 0
@@ -71,8 +80,12 @@ class Workload:
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Run the sessions for the duration of the block."""
-        with ThreadPoolExecutor(CLIENTS + 1) as pool:
-            sessions = [pool.submit(self._run, "migrations", _plan_migration, _MIGRATION_INTERVAL_S, range(CLIENTS))]
+        with ThreadPoolExecutor(CLIENTS + 2) as pool:
+            all_clients = range(CLIENTS, -1, -1)  # pgbench comes first, because it keeps its lock for the longest time.
+            sessions = [
+                pool.submit(self._run, "migrations", _plan_migration, _MIGRATION_INTERVAL_S, all_clients),
+                pool.submit(self._run_pgbench),
+            ]
             for client in range(CLIENTS):
                 step = partial(_plan_transaction, client)
                 sessions.append(pool.submit(self._run, "transactions", step, _TRANSACTION_INTERVAL_S, [client]))
@@ -92,6 +105,20 @@ class Workload:
         self._database.server.start()
         self._restarts += 1
         self._is_server_up.set()
+
+    def _run_pgbench(self) -> None:
+        """Run pgbench repeatedly, because it cannot pause for a migration or reconnect after a restart."""
+        options = "--no-vacuum", "--file=-", "--transactions=20", "--rate=50"
+        command = [str(self._database.server.program("pgbench")), *options, self._database.dsn]
+        while not self._is_stopped.wait(_TRANSACTION_INTERVAL_S):
+            restarts = self._restarts
+            self._is_server_up.wait()
+            with self._client_locks[CLIENTS]:
+                run = subprocess.run(command, input=_PGBENCH_SCRIPT, capture_output=True, text=True, check=False)
+            if run.returncode == 0 and "processed: 20/20" in run.stdout:
+                self.completed["pgbench"] += 1
+            elif "ERROR" in run.stderr or (restarts == self._restarts and self._is_server_up.is_set()):
+                self.failures.append(run.stdout + run.stderr)
 
     def _run(self, kind: str, step: Step, interval_s: float, clients: Sequence[int]) -> None:
         """Run a session that holds the locks of ``clients`` during each step, and reconnect after errors."""

@@ -1,4 +1,4 @@
-"""Tenant streams under a pgbench-like load with migrations, while the connector, the cluster and PostgreSQL fail.
+"""Tenant streams under pgbench, other load and migrations, while the connector, the cluster and PostgreSQL fail.
 
 The reference is a second replication slot with the ``test_decoding`` plugin, which shares no code with the connector.
 ``--seed`` selects other transactions, migrations and faults.
@@ -209,6 +209,7 @@ def test_faults_and_migrations_harm_neither_the_application_nor_the_tenant_strea
         FaultInjector(pipeline, workload, nodes, connector).run(random.Random(seed))
     assert not workload.failures
     assert workload.completed["migrations"] > 0
+    assert workload.completed["pgbench"] > 0
 
     paths = [ROUTE.format(org_id=tenant) for tenant in range(TENANTS)]
     for table in TABLES:
