@@ -162,6 +162,7 @@ nav:
       - Testing:
           - design/testing.md
           - testing/sharded-simulation.md
+          - testing/generated-splits.md
           - testing/chaos.md
           - testing/disk-faults.md
           - testing/attacks.md
