@@ -236,9 +236,11 @@ class _Stager:
         if self._predecessor and self.target is not None:
             asyncio.run(_check_objects_exist(self.target, report.objects))
         slots = SlotMap.even(self._shard_count)
+        next_stream_id = max(part.next_stream_id for part in self.backup.shards)
         for shard in shards:
             staging_dir = self._staging_dir(shard)
-            split_checkpoint(source, staging_dir, slots, shard, self.split.hooks, partial(self.split.on_copy, shard))
+            on_copy = partial(self.split.on_copy, shard)
+            split_checkpoint(source, staging_dir, slots, shard, next_stream_id, self.split.hooks, on_copy)
             self._recover(_inspect_checkpoint(staging_dir), on_progress)
         shutil.rmtree(source)
 
@@ -253,7 +255,6 @@ class _Stager:
         point = RestorePoint(
             backup_id=self.backup.id,
             generation_floor=max(part.generation_floor for part in self.backup.shards),
-            next_stream_id=max(part.next_stream_id for part in self.backup.shards),
             predecessor=self._predecessor,
         )
         recover(report, self.randrange, self.node, point, claim)

@@ -28,6 +28,7 @@ def split_checkpoint(
     target: Path,
     slots: SlotMap,
     shard: int,
+    next_stream_id: int,
     hooks: Sequence[SplitHook],
     on_progress: Callable[[int], None],
 ) -> None:
@@ -43,7 +44,7 @@ def split_checkpoint(
     for name in ("format", "identity"):
         write_file_atomic(target / name, (source / name).read_bytes())
     with closing(ReadOnlyStore.open(source)) as parent, closing(open_store(target)) as child:
-        copy_shard(parent, child, slots, shard, hooks, on_progress)
+        copy_shard(parent, child, slots, shard, next_stream_id, hooks, on_progress)
 
 
 def copy_shard(
@@ -51,12 +52,13 @@ def copy_shard(
     target: Kv,
     slots: SlotMap,
     shard: int,
+    next_stream_id: int,
     hooks: Sequence[SplitHook],
     on_progress: Callable[[int], None],
 ) -> None:
     """Write the state of a new shard to an empty store. ``on_progress`` receives the size of each batch in bytes."""
     batch = WriteBatch()
-    for key, value in split_store(source, slots, shard):
+    for key, value in split_store(source, slots, shard, next_stream_id):
         batch.put(ColumnFamily.DATA, key, value)
         if batch.size >= BATCH_BYTES:
             write_blocking(target, batch)

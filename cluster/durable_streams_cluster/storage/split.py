@@ -24,17 +24,19 @@ from durable_streams_proto.slots import DIRECTORY_SLOT, SlotMap
 _LISTING_BATCH = 1000
 
 
-def split_store(kv: KvView, slots: SlotMap, shard: int) -> Iterator[Pair]:
+def split_store(kv: KvView, slots: SlotMap, shard: int, next_stream_id: int) -> Iterator[Pair]:
     """Yield the DATA pairs of ``shard`` in the map ``slots``. A later pair replaces an earlier one with the same key.
 
-    ``kv`` is the store of the parent, which must own all slots of the new shard.
+    ``kv`` is the store of the parent, which must own all slots of the new shard. ``next_stream_id`` is the highest one
+    of all old shards, because the new shard may take the number, and thus the ID sequence, of any of them.
     """
     parent = StreamReader(kv)
     child = replace(parent.group_state(), shard=shard, shard_count=slots.shard_count, slots=slots.ranges_of(shard))
     assert all(parent.group_state().owns(slot) for owned in child.slots for slot in range(owned.start, owned.end))
     yield from _select_pairs(kv, parent.epoch, child)
     intents = sum(child.owns(intent.pin.fork_ref.slot) for intent in parent.intents(None, child.intents))
-    child = replace(child, streams=0, internal_streams=0, intents=intents)
+    next_stream_id = max(child.next_stream_id, next_stream_id)
+    child = replace(child, streams=0, internal_streams=0, intents=intents, next_stream_id=next_stream_id)
     usages: defaultdict[str, OwnerUsage] = defaultdict(OwnerUsage)
     for ref, meta in scan_streams(parent):
         if meta.parent is not None and child.owns(ref.slot):

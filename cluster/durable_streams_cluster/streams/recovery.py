@@ -38,8 +38,6 @@ class RestorePoint(NamedTuple):
     backup_id: str
     generation_floor: int
     """The highest generation floor of all shards in the backup."""
-    next_stream_id: int = 1
-    """The highest ``GroupState.next_stream_id`` of all shards. A split gives their ID sequences to other shards."""
     predecessor: str = ""
     """The ID of the sealed deployment that this one continues. Empty unless a final backup is being split."""
 
@@ -48,7 +46,6 @@ def restore_group(state: GroupState, point: RestorePoint, jitter: int) -> GroupS
     """Return the state of a group that is restored from a backup. See ``skip_lost_generations`` for ``jitter``."""
     restored = replace(
         raise_generation_floor(state, point.generation_floor),
-        next_stream_id=max(state.next_stream_id, point.next_stream_id),
         holds=(),
         restored_from=point.backup_id,
         deployment="",
