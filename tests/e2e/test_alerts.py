@@ -137,7 +137,9 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     "DurableStreamsSlowDisk": faulty_series(*histogram("wal_sync_seconds", "s-1", slow=5)),
     "DurableStreamsDiskSpaceLow": faulty_series(series("disk_free_bytes", constant(1e9), pod="s-1")),
     "DurableStreamsAppendsRejected": faulty_series(series("appends_rejected", constant(1), pod="s-0")),
-    "DurableStreamsReadOnly": faulty_series(series("read_only", constant(1), pod="s-0")),
+    "DurableStreamsReadOnly": faulty_series(
+        series("read_only", constant(1), pod="s-0"), series("appends_rejected", constant(1), pod="s-0")
+    ),
     "DurableStreamsDiskFull": faulty_series(series("follower_disk_full", constant(1), pod="s-1")),
     "DurableStreamsHighErrorRate": faulty_series(series("http_requests_total", counter(900), pod="s-1", status="503")),
     "DurableStreamsOverloaded": faulty_series(series("http_requests_total", counter(5000), pod="s-1", status="429")),

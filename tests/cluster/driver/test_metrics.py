@@ -11,6 +11,7 @@ from durable_streams_cluster.raft import EntryId, LeaderChanged
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.replica.state_hash import HashMismatch
 from durable_streams_cluster.streams.commands import Delete, Fork
+from durable_streams_cluster.streams.commands import SetWriteMode, WriteMode
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, start_leader
 from tests.support.metrics import scrape
@@ -49,6 +50,13 @@ async def test_reports_rejected_appends_without_counting_the_probe() -> None:
     assert [scrape(world.metrics)[name] for name in names] == [0, 0, 0, 0]
     world.driver.admission.is_stalled = True
     assert [scrape(world.metrics)[name] for name in names] == [1, 0, 0, 0]
+
+
+async def test_reports_read_only_mode() -> None:
+    world = await start_node()
+    assert scrape(world.metrics)["read_only{}"] == 0
+    await world.driver.group.propose(SetWriteMode(WriteMode.SEALED))
+    assert scrape(world.metrics)["read_only{}"] == 1
 
 
 async def test_leader_reports_follower_lag() -> None:

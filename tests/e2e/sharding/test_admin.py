@@ -87,6 +87,8 @@ def test_every_process_reports_all_shards(cluster: LocalCluster, gateway: Gatewa
     for url in (cluster.url, gateway.url):
         document = http.get(f"{url}/v1/admin/status").json()
         assert [(shard["id"], shard["leaderConfirmed"]) for shard in document["shards"]] == [(0, True), (1, True)]
+        assert [shard["writeMode"] for shard in document["shards"]] == ["writable"] * 2
+        assert document["unusedPrefixes"] == []
         assert len({node["traffic"]["runId"] for node in document["nodes"]}) == 6
 
 
