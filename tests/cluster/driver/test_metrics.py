@@ -10,8 +10,7 @@ from durable_streams_cluster.driver.metrics import DriverCollector
 from durable_streams_cluster.raft import EntryId, LeaderChanged
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.replica.state_hash import HashMismatch
-from durable_streams_cluster.streams.commands import Delete, Fork
-from durable_streams_cluster.streams.commands import SetWriteMode, WriteMode
+from durable_streams_cluster.streams.commands import Delete, Fork, SetWriteMode, WriteMode
 from durable_streams_cluster.telemetry.metrics import Metrics
 from tests.support.fake_followers import FIRST_PEER, SECOND_PEER, start_leader
 from tests.support.metrics import scrape
