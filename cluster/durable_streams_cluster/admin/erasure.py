@@ -88,7 +88,9 @@ class Eraser:
     async def run(self) -> None:
         """Run a cycle whenever one is due, until cancelled. Raises ClusterError if the shard has no leader."""
         while True:
-            await self._wait("", lambda: self._is_due(START_FRACTION))
+            await self._wait(
+                "", lambda: self._is_due(START_FRACTION) and not self._group.view.group_state().is_read_only
+            )
             cycle = _Cycle(self._clock.wall_ms(), max(self._last.purge, self._last_ready_purge()))
             await self._apply_deletions()
             await self._truncate_log()

@@ -21,6 +21,9 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
     └── ConfigError                        a setting is invalid (exit code 2)
 """
 
+SPLIT_ADVICE = "To add shards, use admin backup create --final and admin restore --split-into"
+"""The advice in each error about a shard count that differs from that of the stored data."""
+
 
 class ClusterError(Exception):
     """Base class of all server errors.

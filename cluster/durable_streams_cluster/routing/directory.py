@@ -6,8 +6,7 @@ The field names are the JSON keys in the directory stream and in each node's cop
 import msgspec
 from msgspec.structs import replace
 
-from durable_streams_cluster.common.errors import ConfigError, Unavailable
-from durable_streams_cluster.storage.data_dir import SPLIT_ADVICE
+from durable_streams_cluster.common.errors import SPLIT_ADVICE, ConfigError, Unavailable
 from durable_streams_proto.slots import SlotMap, SlotRange
 
 

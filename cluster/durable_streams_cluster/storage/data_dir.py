@@ -29,7 +29,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Self
 
-from durable_streams_cluster.common.errors import ConfigError, CorruptData, DataDirLocked, StorageError
+from durable_streams_cluster.common.errors import SPLIT_ADVICE, ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.storage import io_errors
 from durable_streams_common.fsync import full_fsync
@@ -47,7 +47,6 @@ ERASED_FILE: Final = "erased"
 """The file that records the last complete erasure cycle."""
 METADATA_FILES: Final = ("format", "identity", "synced-batch")
 """The files that a data directory needs in addition to the RocksDB database."""
-SPLIT_ADVICE: Final = "To add shards, use admin backup create --final and admin restore --split-into"
 
 _SHARD_DIR: Final = re.compile(r"shard-[0-9]+-of-([0-9]+)")
 _COMMENT: Final = "Data directory of a durable-streams-cluster node. Do not edit."
