@@ -35,7 +35,6 @@ def split_store(kv: KvView, slots: SlotMap, shard: int, next_stream_id: int) -> 
     assert all(parent.group_state().owns(slot) for owned in child.slots for slot in range(owned.start, owned.end))
     yield from _select_pairs(kv, parent.epoch, child)
     intents = sum(child.owns(intent.pin.fork_ref.slot) for intent in parent.intents(None, child.intents))
-    next_stream_id = max(child.next_stream_id, next_stream_id)
     child = replace(child, streams=0, internal_streams=0, intents=intents, next_stream_id=next_stream_id)
     usages: defaultdict[str, OwnerUsage] = defaultdict(OwnerUsage)
     for ref, meta in scan_streams(parent):
