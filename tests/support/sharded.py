@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, Self
 
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import Address
@@ -76,7 +76,7 @@ class ShardNode:
             create_dialer=lambda target, deployment_id: partial(deployment.dial, self, target, deployment_id),
             directory_cache=cache,
             probe=deployment.probe,
-            **deployment.options,
+            **deployment.node_options(),
         )
         self.group, self.local, self.app = world.driver.group, world.streams, world.app
         self.calls, self.router = world.services.shards, world.services.streams
@@ -126,9 +126,27 @@ class Deployment:
         self.cut_shards: set[int] = set()
         self.running_elsewhere: set[str] = set()
         """The clusters that answer probes although they are not in ``shards``."""
-        self.shards = [
-            ShardNode(self, shard, StallingKv(), MemoryDirectoryCache(), f"c{shard}") for shard in range(config.shards)
-        ]
+        self.shards = [self.create_node(shard) for shard in range(config.shards)]
+
+    def create_node(self, shard: int) -> ShardNode:
+        """Return the first node of a shard, with an empty store."""
+        return ShardNode(self, shard, StallingKv(), MemoryDirectoryCache(), f"c{shard}")
+
+    def node_options(self) -> dict[str, Any]:
+        """Return the additional arguments of a new node's ``World``."""
+        return self.options
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[Self]:
+        """Start all shards, wait until they serve, and stop them on exit."""
+        try:
+            await asyncio.gather(*(node.start(background=self._background) for node in self.shards))
+            if len(self.shards) > 1:
+                await self.wait_until_connected()
+            yield self
+        finally:
+            for node in self.shards:
+                await node.stop()
 
     def path_on(self, shard: int, name: str = "stream") -> str:
         """Return the first of the paths ``name-0``, ``name-1``, ... that belongs to ``shard``."""
@@ -188,12 +206,5 @@ async def running_shards(
     ``background`` runs each node's ``BackgroundTasks``. ``options`` are arguments of each node's ``World``.
     """
     config = replace(config, shards=shard_count, directory=(Address("seed", 1),))
-    deployment = Deployment(config, options, background=background)
-    try:
-        await asyncio.gather(*(node.start(background=background) for node in deployment.shards))
-        if shard_count > 1:
-            await deployment.wait_until_connected()
+    async with Deployment(config, options, background=background).running() as deployment:
         yield deployment
-    finally:
-        for node in deployment.shards:
-            await node.stop()

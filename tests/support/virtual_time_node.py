@@ -169,6 +169,7 @@ class NoPeers(NullTransport):
     """The peer transport of a node that is not connected to any other member. It records its broadcasts."""
 
     connected_peers = ()
+    port = 1
 
     def __init__(self) -> None:
         self.addresses = self.advertised_addresses = self.client_addresses = dict[NodeId, Any]()
@@ -201,6 +202,8 @@ class World:
         create_dialer: See ``Peering``.
         directory_cache: See ``Peering``.
         probe: Replaces the status RPC to other nodes.
+        bucket: The bucket that ``config.bucket`` names.
+        seed: The seed of the node's random numbers. Nodes that share a bucket need different seeds.
     """
 
     def __init__(
@@ -219,6 +222,8 @@ class World:
         create_dialer: Any = None,
         directory_cache: Any = None,
         probe: Any = None,
+        bucket: Any = None,
+        seed: int = 1,
     ) -> None:
         self.kv, self.limits, self.clock = kv, limits, clock
         self.metrics = Metrics(clock)
@@ -240,9 +245,10 @@ class World:
             config=config,
             environment=Environment(
                 clock=clock,
-                rng=Random(1),
+                rng=Random(seed),
                 create_replica=lambda _identity, kv, now: make_single_replica(kv, now),
                 create_disk=lambda *_: cast("Disk", self.disk),
+                open_bucket=lambda *_: bucket,
                 features=features,
             ),
             authenticator=authenticator,
