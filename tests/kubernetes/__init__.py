@@ -7,5 +7,6 @@ Run them with ``make test-nightly PART="kubernetes kubernetes-sharding"``.
 - ``cluster`` starts that script and runs commands against the cluster.
 - ``guide`` reads the commands and values of ``docs/operations/kubernetes.md``, which the test follows.
 - ``release`` operates the Helm release and checks its streams.
-- ``load`` runs producers, and ``dump`` prints streams. Both run inside the cluster's network.
+- ``load`` runs producers, ``dump`` prints streams, and ``backends`` runs a bucket and a database. All three run inside
+  the cluster's network.
 """

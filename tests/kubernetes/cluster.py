@@ -93,11 +93,24 @@ def running_kubernetes(directory: Path, image_names: Sequence[str]) -> Iterator[
         for name in image_names[1:]:
             kubernetes.run(f"ctr --namespace k8s.io images tag {image_names[0]} {name}")
         try:
-            yield kubernetes
+            with _running_backends(kubernetes):
+                yield kubernetes
         except BaseException:
             print(kubernetes.run("kubectl get pods,jobs,pvc,events --all-namespaces | tail -n 150"))
             raise
     shutil.rmtree(state)
+
+
+@contextlib.contextmanager
+def _running_backends(kubernetes: Kubernetes) -> Iterator[None]:
+    """Run a bucket and a database, and add their addresses and credentials to the environment of commands."""
+    command = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.kubernetes.backends")
+    with kubernetes.spawn(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as backends:
+        assert backends.stdout is not None
+        variables = backends.stdout.readline()
+        assert variables, "SeaweedFS or PostgreSQL did not start"
+        kubernetes.env |= json.loads(variables)
+        yield
 
 
 def _export_images(directory: Path, name: str) -> list[Path]:

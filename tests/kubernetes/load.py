@@ -19,12 +19,14 @@ from collections import Counter
 
 import httpx
 
-from durable_streams_client import Client, Tls
+from durable_streams_client import Client, ProducerConfig, Tls
 from durable_streams_proto.slots import SlotMap
 
 PAUSE_S = 0.02
 """Delay between a producer's appends, which leaves CPU time for the cluster."""
 APPENDS_PER_FORK = 25
+DELIVERY_TIMEOUT_S = 900.0
+"""Exceeds the write downtime while shards are added, as the guide requires."""
 
 
 class LoadGenerator:
@@ -85,7 +87,9 @@ class LoadGenerator:
             await handle.create(content_type="text/plain")
             await self._started.wait()
             count = 0
-            async with handle.producer("load") as producer:
+            async with handle.producer(
+                "load", config=ProducerConfig(delivery_timeout_s=DELIVERY_TIMEOUT_S)
+            ) as producer:
                 while not self._stopping.is_set():
                     await producer.append(f"{count}\n")
                     count += 1

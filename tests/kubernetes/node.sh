@@ -13,7 +13,7 @@ NODE_NAME=node
 NODE_IP=10.244.0.1
 POD_CIDR=10.244.0.0/24
 # Claims are bound to static volumes, which are never reused.
-VOLUMES=24
+VOLUMES=48
 
 start() { # start PROGRAM ARGS... Run a daemon in the background.
     "$@" </dev/null >"logs/$1.log" 2>&1 &

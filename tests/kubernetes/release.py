@@ -62,7 +62,10 @@ class Release:
     def run(self, heading: str, index: int = 0, *, shard: int = 0) -> str:
         """Run a shell block of the guide, with the names of ``shard``, and return its output."""
         self.unused_commands.discard((heading, index))
-        return self.kubernetes.run(self.commands[heading][index].replace(NAME, shard_name(shard)))
+        script = self.commands[heading][index]
+        if len(self.shards) > 1:
+            script = script.replace(f"data-{NAME}", f"data-x{len(self.shards)}-{NAME}")
+        return self.kubernetes.run(script.replace(NAME, shard_name(shard)))
 
     def set_values(self, values: Mapping[str, Any]) -> None:
         """Merge values into ``values.yaml``."""
@@ -80,6 +83,11 @@ class Release:
     def pods(self, component: str) -> dict[str, dict[str, Any]]:
         pods = self.kubernetes.get(f"pods -n streams -l app.kubernetes.io/component={component}")
         return {pod["metadata"]["name"]: pod for pod in pods}
+
+    def volumes(self) -> set[str]:
+        """Return the names of the volumes that are bound to the nodes' claims."""
+        claims = self.kubernetes.get("pvc -n streams -l app.kubernetes.io/component=node")
+        return {claim["spec"]["volumeName"] for claim in claims}
 
     def admin(self, command: str, shard: int) -> str:
         """Run an ``admin`` command for one shard and return its output."""
@@ -99,11 +107,11 @@ class Release:
         for shard in self.shards:
             assert self.voters(shard).keys() == {f"{shard_name(shard)}-{ordinal}" for ordinal in range(count)}
 
-    def http_status(self, url: str, token: str = "") -> int:
-        """Return the status of a GET request."""
+    def http_status(self, url: str, token: str = "", method: str = "GET") -> int:
+        """Return the status of a request without a body."""
         header = f"--header 'Authorization: Bearer {token}'" if token else ""
         curl = "curl --silent --insecure --output /dev/null --write-out '%{http_code}'"
-        return int(self.kubernetes.run(f"{curl} {header} {url}"))
+        return int(self.kubernetes.run(f"{curl} --request {method} {header} {url}"))
 
     @contextlib.contextmanager
     def under_load(

@@ -20,13 +20,14 @@ _ACCESS_KEY, _SECRET_KEY = "test-key", "test-secret"
 class SeaweedFs:
     """The S3 endpoint of a running server, which has the buckets ``BUCKET`` and ``OTHER_BUCKET``."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, host: str = LOOPBACK) -> None:
         self.port = port
+        self.host = host
 
     def environment(self, proxy_port: int | None = None) -> dict[str, str]:
         """Return the variables with which a node reaches the server, directly or through a proxy."""
         return {
-            "AWS_ENDPOINT_URL": f"http://{LOOPBACK}:{proxy_port or self.port}",
+            "AWS_ENDPOINT_URL": f"http://{self.host}:{proxy_port or self.port}",
             "AWS_ACCESS_KEY_ID": _ACCESS_KEY,
             "AWS_SECRET_ACCESS_KEY": _SECRET_KEY,
         }
@@ -35,7 +36,7 @@ class SeaweedFs:
         """Return a client for ``s3://BUCKET/PREFIX``."""
         return S3Store.from_url(
             url,
-            endpoint=f"http://{LOOPBACK}:{self.port}",
+            endpoint=f"http://{self.host}:{self.port}",
             access_key_id=_ACCESS_KEY,
             secret_access_key=_SECRET_KEY,
             client_options={"allow_http": True},
@@ -48,7 +49,7 @@ class SeaweedFs:
 
 
 @contextlib.contextmanager
-def running_seaweedfs(folder: Path) -> Iterator[SeaweedFs]:
+def running_seaweedfs(folder: Path, host: str = LOOPBACK) -> Iterator[SeaweedFs]:
     """Run a server that keeps its data in ``folder``, and leave no process running."""
     assert PROGRAM.exists(), "SeaweedFS is not installed. Next step: run `make .cache/seaweedfs/.installed`"
     folder.mkdir(parents=True, exist_ok=True)
@@ -58,13 +59,13 @@ def running_seaweedfs(folder: Path) -> Iterator[SeaweedFs]:
     listeners = [f"{role}.port{suffix}" for role in ("master", "volume", "filer", "s3") for suffix in ("", ".grpc")]
     ports = dict(zip(listeners, free_ports(len(listeners)), strict=True))
     command = [
-        *(str(PROGRAM), "server", "-dir=.", f"-ip={LOOPBACK}", f"-ip.bind={LOOPBACK}", "-master.telemetry=false"),
+        *(str(PROGRAM), "server", "-dir=.", f"-ip={host}", f"-ip.bind={host}", "-master.telemetry=false"),
         *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.localSocket=s3.sock", "-filer.localSocket=f.sock"),
         *("-volume.max=100", "-master.volumeSizeLimitMB=1024"),
         *(f"-{name}={port}" for name, port in ports.items()),
     ]
     process = Process(command, os.environ, folder, folder / "stderr.log")
-    server = SeaweedFs(ports["s3.port"])
+    server = SeaweedFs(ports["s3.port"], host)
 
     def create_buckets() -> bool:
         assert process.running, f"SeaweedFS exited:\n{process.stderr[-4_000:]}"

@@ -345,7 +345,7 @@ spec:
       automountServiceAccountToken: false
       containers:
       - args:
-        - 'exec durable-streams admin restore "$BACKUP_REPOSITORY" /data --node rel-durable-streams-0 --shards 2 --shard 0
+        - 'durable-streams admin restore "$BACKUP_REPOSITORY" /data --node rel-durable-streams-0 --shards 2 --shard 0
 
           '
         command:
@@ -451,8 +451,7 @@ spec:
       automountServiceAccountToken: false
       containers:
       - args:
-        - 'exec durable-streams admin restore "$BACKUP_REPOSITORY" /data --node rel-durable-streams-s1-0 --shards 2 --shard
-          1
+        - 'durable-streams admin restore "$BACKUP_REPOSITORY" /data --node rel-durable-streams-s1-0 --shards 2 --shard 1
 
           '
         command:

@@ -6,7 +6,12 @@
 {{- $backupFlag := eq $backup "latest" | ternary "" (printf " --backup %s" $backup) }}
 {{- $countFlag := $.Values.backup.split | ternary "--split-into" "--shards" }}
 {{- $shardFlag := eq (int $.Values.shards) 1 | ternary "" (printf " %s %d --shard %d" $countFlag (int $.Values.shards) $shard) }}
-{{- $run := printf "exec durable-streams admin restore \"$BACKUP_REPOSITORY\" /data --node %s%s%s" $node $shardFlag $backupFlag }}
+{{- $run := printf "durable-streams admin restore \"$BACKUP_REPOSITORY\" /data --node %s%s%s" $node $shardFlag $backupFlag }}
+{{- if $.Values.backup.split }}
+{{- /* A restore refuses a volume that it has completed, so the marker file lets the Job be repeated. */}}
+{{- $marker := printf "/data/split-from-%s" $backup }}
+{{- $run = printf "if [ ! -e %s ]; then\n  %s\n  touch %s\nfi" $marker $run $marker }}
+{{- end }}
 ---
 # Restores a shard into the volume of its first node; the other nodes then join it.
 # See "Restore a backup" and "Add shards" in docs/operations/kubernetes.md.
