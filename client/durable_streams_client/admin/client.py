@@ -268,8 +268,9 @@ class Admin:
             failed_polls = 0 if "running" in states else failed_polls + 1
         failures = "; ".join(f"{member}: {detail}" for member, state, detail in members if state == "failed")
         raise AdminError(
-            f"the purge is incomplete on {failures}. Next step: bring these members back, or remove them and delete "
-            "their data directories; then purge again"
+            f"the purge is incomplete on {failures}. Next step: if the deployment is read-only, wait until it is "
+            "writable. Otherwise, bring these members back, or remove them and delete their data directories; then "
+            "purge again"
         )
 
     async def set_write_mode(

@@ -65,6 +65,12 @@ def status_failure(response: StatusResponse) -> str | None:
     return None
 
 
+def is_sealed(response: StatusResponse) -> bool:
+    """Return whether every shard that has responded is sealed."""
+    groups = [group for group in _groups(response) if any(member.reachable for member in group.members)]
+    return all(_write_mode(group) == "sealed" for group in groups)
+
+
 def is_read_only(response: StatusResponse) -> bool:
     """Return whether any shard in the response is known to be read-only or sealed."""
     return any(_write_mode(group) in _READ_ONLY_MODES for group in _groups(response))

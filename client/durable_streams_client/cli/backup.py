@@ -51,10 +51,12 @@ _UNSEAL_COMMAND = "durable-streams admin read-only off --unseal"
 _FINAL_NEXT_STEPS = f"""\
 This backup is final. The deployment is sealed: it serves reads and rejects writes. To split it into N shards:
   1. On one host, run: durable-streams admin restore {{repository}} NEW_DIR --backup {{backup_id}} --split-into N
+     If the deployment has a bucket, add --bucket with its URL.
   2. Stop all old nodes, and keep their data directories.
   3. Start that host with --shards N --data-dir NEW_DIR. Start the others with --shards N, --join and empty directories.
-  4. Run: durable-streams admin read-only off
+  4. Once every shard has all its voters, run: durable-streams admin read-only off
 To go back before step 4, stop any new nodes, start the old ones, and run: {_UNSEAL_COMMAND}
+Then take an ordinary backup, which marks this one as outdated.
 """
 
 

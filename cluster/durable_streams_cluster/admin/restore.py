@@ -47,6 +47,7 @@ from durable_streams_cluster.storage.data_dir import (
     write_file_atomic,
 )
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
+from durable_streams_cluster.storage.io_errors import is_disk_full
 from durable_streams_cluster.streams.objects import ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.recovery import RestorePoint
 from durable_streams_common.fsync import full_fsync
@@ -78,8 +79,6 @@ class Split(NamedTuple):
 
     shard_count: int
     """A multiple of the backup's shard count."""
-    is_final: bool
-    """Whether the backup has the last state of a sealed deployment, which the new one then continues."""
     hooks: Sequence[SplitHook]
     on_copy: Callable[[int, int], None]
     """Called with a new shard's number and the number of additional bytes that were written to it."""
@@ -135,7 +134,8 @@ def restore(
     elif has_objects(backup):
         raise ConfigError(
             f"backup {backup.id} contains objects from a bucket. Next step: pass the bucket of the new cluster with "
-            "--bucket URL. You can use the old cluster's bucket, because a restore does not change existing objects"
+            "--bucket URL. You can use the old cluster's bucket, because a restore does not change existing objects. "
+            "The split of a final backup needs that bucket"
         )
     shard_count = split.shard_count if split is not None else len(backup.shards)
     directories = _select_directories(directory, shard_count, shard)
@@ -187,7 +187,7 @@ class _Stager:
 
     @property
     def _predecessor(self) -> str:
-        return self.backup.cluster if self.split is not None and self.split.is_final else ""
+        return self.backup.cluster if self.split is not None and self.backup.is_final else ""
 
     def _staging_dir(self, shard: int) -> Path:
         return self.directories[shard] / RESTORE_DIR
@@ -215,8 +215,9 @@ class _Stager:
         staging_dirs = [self._staging_dir(shard) for shards in pending.values() for shard in shards]
         sizes, disk = [self._store_bytes(parent) for parent in pending], stat_disk(staging_dirs[0])
         # A split keeps one parent at a time beside its children. Any one child may get all of its parent's data.
-        needed_bytes = sum(sizes) + (max(sizes) if self.split is not None else 0)
-        needed_bytes += DiskPlan.for_disk(Limits(), disk.total_bytes).reserve
+        # The store that is being written also needs its ballast, and as much again for its WAL and its compactions.
+        plan = DiskPlan.for_disk(Limits(), disk.total_bytes)
+        needed_bytes = sum(sizes) + plan.reserve + (max(sizes) + 2 * plan.ballast if self.split is not None else 0)
         needed_bytes -= sum(file.stat().st_size for path in staging_dirs for file in path.rglob("*"))
         if disk.free_bytes < needed_bytes:
             raise StorageError(
@@ -242,6 +243,7 @@ class _Stager:
             on_copy = partial(self.split.on_copy, shard)
             split_checkpoint(source, staging_dir, slots, shard, next_stream_id, self.split.hooks, on_copy)
             self._recover(_inspect_checkpoint(staging_dir), on_progress)
+            (staging_dir / "ballast").unlink(missing_ok=True)  # The next shard needs the space.
         shutil.rmtree(source)
 
     def _recover(self, report: DataDirInfo, on_progress: Callable[[int], None]) -> None:
@@ -304,7 +306,11 @@ def _locked(root: Path, directories: Mapping[int, Path]) -> Iterator[None]:
             for path in directories.values():
                 locks.callback(DataDir.lock(path).close)
             yield
-    except OSError as error:
+    except (OSError, StorageError) as error:
+        if is_disk_full(error):  # The store's own advice is meant for a running node.
+            raise StorageError(f"the disk of {root} is full. Next step: free some space and run this again") from error
+        if isinstance(error, StorageError):
+            raise
         raise StorageError(f"cannot write to {root}: {error}") from error
 
 
@@ -313,7 +319,7 @@ def _check_empty(directory: Path, already_moved: Collection[str] = ()) -> None:
     if unexpected := sorted({entry.name for entry in directory.iterdir()} - _IGNORED_ENTRIES - {*already_moved}):
         raise ConfigError(
             f"cannot restore into {directory}: the directory is not empty (it contains {', '.join(unexpected[:3])}). "
-            "Next step: choose an empty directory"
+            "Next step: choose an empty directory. If a restore into this one has completed, start the node instead"
         )
 
 

@@ -15,10 +15,12 @@ from random import SystemRandom
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import Repository, open_repository
-from durable_streams_client.cli.common import add_output_option
+from durable_streams_client.admin.client import Admin
+from durable_streams_client.cli.admin_output import is_sealed
+from durable_streams_client.cli.common import add_connection_options, add_output_option, resolve_connection
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_client.errors import RepositoryError
+from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_cluster.admin.offline import inspect_data_dir, is_object_intact
 from durable_streams_cluster.admin.restore import Split, TargetBucket, has_objects, restore
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, reports_config_errors
@@ -31,6 +33,7 @@ from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.slots import MAX_SHARDS
+from durable_streams_proto.v1.admin_pb2 import StatusResponse
 
 _RESTORE = """\
 Restore a backup into an empty directory. The result is the only member of a new cluster with a new ID: start it, and
@@ -42,7 +45,8 @@ be restored from the same backup.
 If the cluster kept old data in a bucket, the backup contains it. The restore uploads it to --bucket under a new prefix.
 
 --split-into adds shards. If the backup was taken with --final, the result continues the old deployment: running clients
-accept it, it reads the bucket in place, and it is read-only until you run admin read-only off.
+accept it, it reads the bucket in place, and it is read-only until you run admin read-only off. The command asks the old
+deployment at --target whether it is still sealed.
 """
 _RESTORE_EPILOG = """\
 REPOSITORY is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after
@@ -62,7 +66,7 @@ _WEBHOOK_ADVICE = (
 )
 _SWITCH_ADVICE = (
     "The new deployment starts read-only. Stop all nodes of the old one, and keep their data as the way back.\n"
-    "Then run: durable-streams admin read-only off"
+    "Once every shard has all its voters, run: durable-streams admin read-only off"
 )
 _VERIFY = """\
 Read every log entry and append in the data directories of stopped nodes, and report their state and any corruption.
@@ -90,6 +94,7 @@ def configure(parser: CommandParser) -> None:
     parser.add_argument("--shard", metavar="K", type=int, help="restore only shard K, into DIR itself (default: all)")
     _add_bucket_option(parser, "the bucket of the new cluster")
     add_output_option(parser)
+    add_connection_options(parser, grpc_only=True, timeout_s=10)
 
 
 def configure_verify(parser: CommandParser) -> None:
@@ -108,6 +113,8 @@ def _run(
 ) -> int:
     parser.set_defaults(bucket=environ.get("DURABLE_STREAMS_BUCKET") or None)
     options = parser.parse_args(argv)
+    if getattr(options, "split_into", None):
+        resolve_connection(parser, options, environ)
     try:
         return action(options)
     except DataDirLocked as error:
@@ -125,7 +132,9 @@ def _restore(options: argparse.Namespace) -> int:
                 f"backup {backup.id} was taken with --shards {len(backup.shards)}, not {options.shards}. Next step: "
                 f"use --shards {len(backup.shards)}, or choose another --backup. To add shards, use --split-into"
             )
-        split = _plan_split(repository, backup, options.split_into, bar) if options.split_into is not None else None
+        split = _plan_split(repository, backup, options, bar) if options.split_into is not None else None
+        if split is None and backup.is_final:
+            _warn("without --split-into, the result is a separate deployment, and running clients refuse it")
         url = options.bucket if has_objects(backup) else None
         identity, *_ = restore(
             repository,
@@ -138,7 +147,7 @@ def _restore(options: argparse.Namespace) -> int:
             TargetBucket(url, open_bucket(url, Metrics())) if url else None,
             split=split,
         )
-    shard_count, is_final = options.split_into or len(backup.shards), split is not None and split.is_final
+    shard_count, is_final = options.split_into or len(backup.shards), split is not None and backup.is_final
     if options.output == "json":
         document = {
             "backup": backup.id,
@@ -176,23 +185,20 @@ def _describe_start(backup: Manifest, identity: StoredIdentity, shard_count: int
     )
 
 
-def _plan_split(repository: Repository, backup: Manifest, shard_count: int, bar: ProgressBar) -> Split:
+def _plan_split(repository: Repository, backup: Manifest, options: argparse.Namespace, bar: ProgressBar) -> Split:
     """Validate ``--split-into``, and warn if the result cannot replace the deployment that was backed up."""
-    old_count = len(backup.shards)
+    old_count, shard_count = len(backup.shards), options.split_into
     if shard_count % old_count or not old_count < shard_count <= MAX_SHARDS:
         raise ConfigError(
             f"--split-into is {shard_count}, but must be a larger multiple of the backup's shard count, which is "
             f"{old_count}, and at most {MAX_SHARDS}. To keep the shard count, omit --split-into"
         )
-    siblings = [other for other in operations.list_backups(repository).backups if other.cluster == backup.cluster]
-    # A later backup that is not final proves that the deployment has been unsealed since.
-    history = operations.sort_by_age([backup, *siblings])
-    is_final = all(other.is_final for other in history[history.index(backup) :])
-    if not is_final:
-        problem = "is outdated, because its deployment was unsealed" if backup.is_final else "is not final"
-        sys.stderr.write(
-            f"durable-streams: warning: backup {backup.id} {problem}. The result lacks all later writes, and running "
-            "clients refuse it. To replace a running deployment, use admin backup create --final.\n"
+    if backup.is_final:
+        _check_current(repository, backup, options)
+    else:
+        _warn(
+            f"backup {backup.id} is not final. The result lacks all later writes, and running clients refuse it. To "
+            "replace a running deployment, use admin backup create --final"
         )
     copied_bytes: Counter[int] = Counter()
 
@@ -203,7 +209,26 @@ def _plan_split(repository: Repository, backup: Manifest, shard_count: int, bar:
         copied_bytes[shard] += count
         bar.show(None, f"{copied_bytes[shard] / 1e6:.1f} MB copied")
 
-    return Split(shard_count, is_final, SPLIT_HOOKS, on_copy)
+    return Split(shard_count, SPLIT_HOOKS, on_copy)
+
+
+def _check_current(repository: Repository, backup: Manifest, options: argparse.Namespace) -> None:
+    """Raise ConfigError if writes may have followed a final backup. Running clients would not notice their loss."""
+    advice = "Next step: split a new final backup of the current deployment, or restore without --split-into"
+    if newer := operations.find_superseding(backup, operations.list_backups(repository).backups):
+        raise ConfigError(f"the final backup {backup.id} is outdated, because {newer.id} has newer data. {advice}")
+    try:
+        status = asyncio.run(Admin(options.target, options.timeout, options.token, options.tls).status())
+    except AdminError:
+        status = StatusResponse()
+    if status.cluster != backup.cluster:
+        _warn("--target does not reach the old deployment. Make sure that it has not been unsealed since this backup")
+    elif not is_sealed(status):
+        raise ConfigError(f"the final backup {backup.id} is outdated, because its deployment was unsealed. {advice}")
+
+
+def _warn(message: str) -> None:
+    sys.stderr.write(f"durable-streams: warning: {message}\n")
 
 
 def _select_backup(repository: Repository, backup_id: str | None) -> Manifest:

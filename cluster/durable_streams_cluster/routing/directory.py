@@ -143,7 +143,8 @@ def build_mismatch_error(stored_shard: int, stored_count: int, shard: int, shard
     return ConfigError(
         f"this node's data was created as {stored}, but the node is configured as {configured}. Next step: start the "
         f"node {stored_flags if stored_count > 1 else 'without --shards'}, or create a new cluster with new data "
-        f"directories. {SPLIT_ADVICE}"
+        f"directories. If the node was joining, repeat that with --shards {stored_count} and an empty --data-dir. "
+        f"{SPLIT_ADVICE}"
     )
 
 

@@ -93,7 +93,7 @@ class DataDir:
             directory.close()
             raise StorageError(
                 f"a restore into {directory.path} was interrupted. Next step: run the same durable-streams admin "
-                f"restore command again, or remove the subdirectory {RESTORE_DIR}"
+                "restore command again. The directory has no usable data until that has finished"
             )
         try:
             for leftover in (directory.checkpoint, directory.path / INSPECT_DIR):

@@ -309,6 +309,7 @@ class CheckpointManifest(_message.Message):
     SHARD_COUNT_FIELD_NUMBER: _builtins.int
     NEXT_STREAM_ID_FIELD_NUMBER: _builtins.int
     IS_SEALED_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     node: _builtins.str
     instance_id: _builtins.int
@@ -328,6 +329,8 @@ class CheckpointManifest(_message.Message):
     """The lowest stream ID that the shard may still allocate."""
     is_sealed: _builtins.bool
     """Whether the shard was sealed, so that it accepts no write after the checkpoint."""
+    origin: _builtins.str
+    """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckpointFile]: ...
     def __init__(
@@ -345,10 +348,11 @@ class CheckpointManifest(_message.Message):
         shard_count: _builtins.int = ...,
         next_stream_id: _builtins.int = ...,
         is_sealed: _builtins.bool = ...,
+        origin: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "is_sealed", b"is_sealed", "next_stream_id", b"next_stream_id", "node", b"node", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "is_sealed", b"is_sealed", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

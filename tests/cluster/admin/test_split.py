@@ -24,6 +24,7 @@ from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.commands import WriteMode
 from durable_streams_proto.slots import SlotMap
 from tests.cluster.admin.test_bucket_backup import Capture, admin, back_up, gauge, list_objects
+from tests.e2e.sharding.test_split import running_deployment
 from tests.support.server_process import LOOPBACK, Server, running, wait_until
 
 pytestmark = pytest.mark.integration
@@ -89,13 +90,30 @@ def test_final_split_is_read_only_and_transfers_no_object(
         assert state.old_prefixes == (objects[0].parent.name,) != (state.claim.prefix,)
 
 
-@pytest.mark.parametrize(("name", "warning"), [("ordinary", "is not final"), ("outdated", "is outdated")])
-def test_other_backup_becomes_an_independent_deployment(
-    backups: Backups, tmp_path: Path, capsys: Capture, name: str, warning: str
-) -> None:
+def test_rejects_final_backup_that_a_later_backup_supersedes(backups: Backups, tmp_path: Path, capsys: Capture) -> None:
+    assert backups.split(tmp_path, "--backup", backups.outdated) == 2
+    assert "has newer data" in capsys.readouterr().err
+
+
+def test_rejects_final_backup_after_unsealing_or_succession(tmp_path: Path) -> None:
+    repository = str(tmp_path / "backups")
+    with running_deployment(tmp_path, 1) as operator:
+        operator.admin("backup", "create", repository, "--final", "--keep", "1")
+        (final,) = operations.list_backups(FileRepository(Path(repository))).backups
+        command = "restore", repository, "--backup", final.id, "--split-into", "2"
+        operator.admin(*command, str(operator.hosts[0].folder / "data-2"))
+        operator.admin("read-only", "off", "--unseal")
+        assert "its deployment was unsealed" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
+        operator.stop()
+        operator.start("data-2", 2)
+        operator.admin("backup", "create", repository)
+        assert "has newer data" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
+
+
+def test_ordinary_backup_becomes_an_independent_deployment(backups: Backups, tmp_path: Path, capsys: Capture) -> None:
     (bucket := tmp_path / "bucket").mkdir()
-    assert backups.split(tmp_path / "data", "--backup", getattr(backups, name), "--bucket", bucket) == 0
-    assert warning in capsys.readouterr().err
+    assert backups.split(tmp_path / "data", "--backup", backups.ordinary, "--bucket", bucket) == 0
+    assert "is not final" in capsys.readouterr().err
     for view in read_shards(tmp_path / "data"):
         assert (view.group_state().write_mode, view.group_state().origin) == (WriteMode.WRITABLE, "")
     assert admin("verify", *(tmp_path / "data").iterdir(), "--bucket", bucket) == 0

@@ -42,6 +42,8 @@ class ShardBackup:
     """The lowest stream ID that the shard could still allocate."""
     is_sealed: bool
     """Whether the shard was sealed when the checkpoint was taken."""
+    origin: str = ""
+    """See ``CheckpointManifest`` in admin.proto."""
 
     @property
     def size(self) -> int:
@@ -67,6 +69,11 @@ class Manifest:
     def files(self) -> list[StoredFile]:
         """The files of all shards."""
         return [file for shard in self.shards for file in shard.files]
+
+    @property
+    def origin(self) -> str:
+        """The ID that a deployment shares with those that were split from its final backups."""
+        return self.shards[0].origin or self.cluster
 
     @property
     def is_final(self) -> bool:

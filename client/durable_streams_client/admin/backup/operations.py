@@ -259,6 +259,7 @@ class _Uploader:
             files=tuple(files),
             next_stream_id=source.next_stream_id,
             is_sealed=source.is_sealed,
+            origin=source.origin,
         )
 
     async def _store(self, file: CheckpointFile, chunks: AsyncIterator[bytes]) -> str:
@@ -378,6 +379,17 @@ def sort_by_age(backups: Iterable[Manifest]) -> list[Manifest]:
         return floors, sum(shard.term for shard in backup.shards), backup.index, backup.id
 
     return sorted(backups, key=position)
+
+
+def find_superseding(final: Manifest, backups: Sequence[Manifest]) -> Manifest | None:
+    """Return a backup which proves that the deployment of a final backup has since been unsealed or succeeded."""
+    history = sort_by_age([final, *(other for other in backups if other.cluster == final.cluster)])
+    unsealed = [other for other in history[history.index(final) :] if not other.is_final]
+    # The logs of different deployments are not comparable, so this relies on the times in the IDs.
+    relatives = [other for other in backups if other.origin == final.origin and other.cluster != final.cluster]
+    return max(
+        [*unsealed, *(other for other in relatives if other.id > final.id)], key=lambda other: other.id, default=None
+    )
 
 
 @contextlib.contextmanager
