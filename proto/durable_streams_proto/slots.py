@@ -49,8 +49,6 @@ class SlotRange(NamedTuple):
     start: int
     end: int
     shard: int
-    epoch: int = 0
-    """The version of this assignment. It is 0 for the assignment that was made when the cluster was created."""
 
 
 @dataclass(init=False, unsafe_hash=True)

@@ -346,7 +346,7 @@ class ShardedNode:
             topology.shards.add(
                 number=number,
                 cluster=directory.shards[number].cluster if directory is not None else "",
-                slots=[pb.SlotRange(start=r.start, end=r.end, epoch=r.epoch) for r in self._slots.ranges_of(number)],
+                slots=[pb.SlotRange(start=r.start, end=r.end) for r in self._slots.ranges_of(number)],
                 nodes=[pb.Node(name=m.node, target=m.client_address) for m in members if m.client_address],
                 leader=leader,
                 term=term,

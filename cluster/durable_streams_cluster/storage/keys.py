@@ -20,7 +20,7 @@ Column family DATA:
 ``C``                                 membership (``codecs.encode_membership``), after the first change
 ``G``                                 applied index and term, cluster time, counters (``codecs.AppliedState``)
 ``O`` run_id:u64                      deduplication state of a proposer (``codecs.Session``)
-``L`` path 00 slot_epoch epoch:u32    slot number and id:u64; the listing index, ordered by path
+``L`` path 00 epoch:u32               slot number and id:u64; the listing index, ordered by path
 ``S`` slot epoch:u32 0:u64 path       id:u64 of the stream at the path
 ``S`` slot epoch id:u64 ``M``         stream metadata (``codecs.encode_meta``)
 ``S`` slot epoch id ``N``             user metadata (``codecs.encode_user_metadata``)
@@ -47,8 +47,7 @@ Column family DATA:
 
 The compacted prefix of a stream is stored under its own stream ID and has only ``R`` keys (``streams.compaction``).
 
-``slot`` is the slot number (u16) followed by ``slot_epoch`` (u32), the epoch of the slot's assignment to this shard.
-A slot only ever moves to a new shard (docs/design/sharding.md#splitting-shards), so the slot epoch is always 0.
+``slot`` is the slot number (u16).
 
 ``epoch`` is the install epoch. An incoming snapshot is written under a new epoch and becomes visible atomically when
 that epoch becomes the current one.
@@ -70,18 +69,17 @@ MEMBERSHIP = b"C"
 INSTALL_EPOCHS = b"I"
 
 _ENTRY = Struct(">cQ")
-# "4x" is the slot epoch, which is always 0.
-_STREAM = Struct(">cH4xIQ")
-_META = Struct(">cH4xIQc")
-_RECORD = Struct(">cH4xIQcQ")
-_FORK_POINT = Struct(">cH4xIQcQQ")
-_CHUNK = Struct(">cH4xIQcQI")
-_EXPIRY = Struct(">cQH4xIQ")
-_LEASE = Struct(">cIH4xQ")
-_SLOT = Struct(">cIH4x")
-_AUDIT = Struct(">cIQH4xQ")
+_STREAM = Struct(">cHIQ")
+_META = Struct(">cHIQc")
+_RECORD = Struct(">cHIQcQ")
+_FORK_POINT = Struct(">cHIQcQQ")
+_CHUNK = Struct(">cHIQcQI")
+_EXPIRY = Struct(">cQHIQ")
+_LEASE = Struct(">cIHQ")
+_SLOT = Struct(">cIH")
+_AUDIT = Struct(">cIQHQ")
 _OBJECT = Struct(">cIQ")
-_LISTING_SUFFIX = Struct(">c4xI")
+_LISTING_SUFFIX = Struct(">cI")
 _LISTING_VALUE = Struct(">HQ")
 _U64 = Struct(">Q")
 _U32 = Struct(">I")
@@ -130,9 +128,9 @@ def with_epoch(key: bytes, epoch: int) -> bytes:
 def _epoch_offset(key: bytes) -> int | None:
     match key[:1]:
         case b"S":
-            return 7
+            return 3
         case b"W" | b"X":
-            return 15
+            return 11
         case b"A" | b"T" | b"F" | b"J" | b"U" | b"P" | b"Q" | b"B" | b"D" | b"K":
             return 1
         case b"L":

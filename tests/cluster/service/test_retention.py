@@ -39,7 +39,7 @@ async def head_position(world: World, path: str) -> int:
 
 def count_records(world: World) -> int:
     """Return the number of records in the store."""
-    return sum(key[19:20] == b"R" for key, _ in world.kv.scan(ColumnFamily.DATA, b"S", b"T"))
+    return sum(key[15:16] == b"R" for key, _ in world.kv.scan(ColumnFamily.DATA, b"S", b"T"))
 
 
 async def test_prefix_policy_sets_default_ttl_and_size_limit() -> None:

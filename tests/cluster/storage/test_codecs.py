@@ -111,7 +111,7 @@ COMMANDS = [
     c.ReplaceMetadata("a/b", "{}", "9-0-5", c.AppendQuota(9, 10)),
     c.RenewLease("a/b", c.LeaseHolder("p", 4), 5_000, b"end", "text/plain", c.AppendQuota(9, 10), 9),
     c.ExpireLease("a/b", 9, c.LeaseHolder("p", 4), 2_000),
-    c.AssignSlots(1, 4, (SlotRange(5, 9, 1, 0),)),
+    c.AssignSlots(1, 4, (SlotRange(5, 9, 1),)),
     PIN,
     PIN.unpin,
     c.ConfirmPin("s", FORK_REF, 900),
@@ -243,7 +243,7 @@ GOLDEN = {
     "command 11 ReplaceMetadata": "019192920203961aa3612f62a27b7da5392d302d3593090a00c0",
     "command 12 RenewLease": "019192920203981ba3612f6292a17004cd1388c403656e64aa746578742f706c61696e93090a0009",
     "command 13 ExpireLease": "019192920203951ca3612f620992a17004cd07d0",
-    "command 14 AssignSlots": "019192920203951d0104919405090100a0",
+    "command 14 AssignSlots": "019192920203951d01049193050901a0",
     "intent": "019297299205cd0101a3612f6293a67372632fc3a992020503aa746578742f706c61696ea26d659309080ccd0384",
     "pin": "01959205cd0101a3612f629896920709a1730891010000a3612f623cc09192010091949207090008c00205cd0384c3",
     "command 15 Pin": (

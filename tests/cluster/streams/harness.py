@@ -373,7 +373,7 @@ class Script(Machine):
         self.end_step(check_all_content=True)
         kinds: Counter[str] = Counter()
         for key, _value in self.dump():
-            sub = "" if key[:1] != b"S" else " path" if key[11:19] == bytes(8) else " " + key[19:20].decode()
+            sub = "" if key[:1] != b"S" else " path" if key[7:15] == bytes(8) else " " + key[15:16].decode()
             kinds[key[:1].decode() + sub] += 1
         yield " ".join(f"{kind.replace(' ', '.')}={count}" for kind, count in sorted(kinds.items()))
 

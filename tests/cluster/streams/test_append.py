@@ -90,7 +90,7 @@ def split_records(stored: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]
     """Split each stored record into one record per append."""
     pairs = []
     for key, value in stored:
-        if key[:1] == b"S" and key[19:20] == b"R":
+        if key[:1] == b"S" and key[15:16] == b"R":
             record, times = codecs.decode_record(keys.record_end(key), value), codecs.record_times(value)
             end = record.start
             for body in record.appends:

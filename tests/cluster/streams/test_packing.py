@@ -137,7 +137,7 @@ def test_ignores_damaged_command() -> None:
 def test_read_detects_damaged_extent(damage: str, index: int) -> None:
     stream, batch = Stream([SMALL] * 65), WriteBatch()
     stream.pack()
-    extents = [pair for pair in stream.dump().items() if pair[0][19:20] == b"X"]
+    extents = [pair for pair in stream.dump().items() if pair[0][15:16] == b"X"]
     key, value = extents[index]
     if damage == "missing":
         batch.delete(ColumnFamily.DATA, key)

@@ -130,7 +130,7 @@ def assert_blocks_hold_no_deleted_bytes(replica: Replica) -> None:
     for key, value in replica.dump().items():
         if keys.meta_ref(key) is not None:
             meta = codecs.decode_meta(value)
-        elif key[19:20] == b"X":
+        elif key[15:16] == b"X":
             start, end = blocks.block_range(value)
             assert meta.stored_bytes_upto(end) - meta.stored_bytes_upto(start) == end - start
 

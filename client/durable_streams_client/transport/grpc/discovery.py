@@ -259,7 +259,7 @@ def decode_slots(shards: Sequence[pb.Shard]) -> SlotMap:
     """Return the slot map of a topology. Raises ValueError if it is incomplete."""
     if not shards:
         return SlotMap.even(1)
-    ranges = (SlotRange(each.start, each.end, shard.number, each.epoch) for shard in shards for each in shard.slots)
+    ranges = (SlotRange(each.start, each.end, shard.number) for shard in shards for each in shard.slots)
     return SlotMap(sorted(ranges))
 
 

@@ -107,7 +107,7 @@ async def read(world: StateWorld, at: Offset | OffsetSentinel = OffsetSentinel.S
 
 def count_records(world: StateWorld) -> int:
     """Return the number of records and blocks in the store."""
-    return sum(key[19:20] in (b"R", b"X") for key, _ in world.kv.scan(ColumnFamily.DATA, b"S", b"T"))
+    return sum(key[15:16] in (b"R", b"X") for key, _ in world.kv.scan(ColumnFamily.DATA, b"S", b"T"))
 
 
 async def fill(world: StateWorld, count: int = 200) -> list[Offset]:
