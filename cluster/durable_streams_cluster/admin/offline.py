@@ -2,13 +2,13 @@
 
 import contextlib
 import hashlib
-import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, CorruptData, DataDirLocked, StorageError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import DiskPlan, Limits
@@ -130,7 +130,7 @@ def write_blocking(kv: Kv, batch: WriteBatch) -> None:
             space = kv.check_health()
             if space is not None and space.free_bytes < space.reserve_bytes:  # Compactions may never catch up.
                 raise StorageError("the disk is almost full. Next step: free some space and run this again") from None
-            time.sleep(STALL_POLL_S)
+            SystemClock().sleep(STALL_POLL_S)
 
 
 def recover(

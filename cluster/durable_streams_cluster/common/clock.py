@@ -34,3 +34,7 @@ class SystemClock:
     def wall_ms(self) -> int:
         """Return Unix time in milliseconds."""
         return time.time_ns() // 1_000_000
+
+    def sleep(self, duration_s: float) -> None:
+        """Block the calling thread. Only offline commands, which have no event loop, may do this."""
+        time.sleep(duration_s)
