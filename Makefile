@@ -132,8 +132,8 @@ nightly-e2e: node $(VENV)/.nightly ## SDK, gateway, proxy, webhooks, backups and
 	@$(REQUIRE) faketime=faketime
 	$(NIGHTLY)
 
-nightly-sharding: node $(VENV)/.nightly ## Several shards on real processes: the official suite, every feature, and a shard that is down
-	@$(REQUIRE) chromium=chromium
+nightly-sharding: node $(VENV)/.nightly ## Several shards on real processes: the official suite, every feature, a shard that is down, and splits
+	@$(REQUIRE) chromium=chromium $(POSTGRES)
 	$(NIGHTLY)
 
 nightly-interop: node ## Every read method of the official clients, compared with the reference server
@@ -172,12 +172,12 @@ nightly-containers: dev ## Build the image; start the Compose file from it
 	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS)
 	$(NIGHTLY)
 
-nightly-kubernetes: dev .cache/kubernetes/.installed ## Operate the Helm chart on real Kubernetes, under load; needs micromamba
-	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS) curl=curl openssl=openssl
+nightly-kubernetes: dev .cache/kubernetes/.installed .cache/seaweedfs/.installed ## Operate the Helm chart on real Kubernetes, under load; needs micromamba
+	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS) $(POSTGRES) curl=curl openssl=openssl
 	$(NIGHTLY) --capture no
 
-nightly-kubernetes-sharding: dev .cache/kubernetes/.installed ## The same with two shards
-	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS) curl=curl openssl=openssl
+nightly-kubernetes-sharding: dev .cache/kubernetes/.installed .cache/seaweedfs/.installed ## The same with two shards
+	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS) $(POSTGRES) curl=curl openssl=openssl
 	$(NIGHTLY) --capture no
 
 nightly-packaging: dev ## Install the wheel and the sdist with pip and uv on every Python 3.11-3.14 found
