@@ -25,7 +25,8 @@ from durable_streams_client.cli.streams import (
 )
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
-from durable_streams_client.types import START, Page, is_json
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.types import START, Offset, Page, is_json
 
 FORMATS = ("raw", "jsonl", "delimited")
 MAX_RECORD_BYTES = 64 * 1024 * 1024
@@ -51,8 +52,7 @@ Each record is stored exactly once, in order. Records are batched into larger ap
 _IMPORT_EXAMPLES = """\
 examples:
   durable-streams import chat/2 chat.jsonl --json
-  durable-streams import chat/2 chat.jsonl --json --metadata @chat.json
-  durable-streams export chat/1 | durable-streams import chat/1 --json --target other:4438"""
+  durable-streams import chat/2 chat.jsonl --json --metadata @chat.json"""
 
 
 def register(root: CommandParser) -> None:
@@ -199,7 +199,7 @@ class RecordDecoder:
 
 
 async def _export(client: Client, options: argparse.Namespace) -> int:
-    stream, offset = client.stream(options.path), options.offset
+    stream = client.stream(options.path)
     info = await stream.head()
     format_ = options.format or default_format(json_stream=is_json(info.content_type))
     if options.metadata_file is not None:
@@ -208,17 +208,24 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
     elif info.metadata:
         sys.stderr.write("the stream's user metadata is not exported: to keep it, pass --metadata-file FILE\n")
     with _open_output(options.file) as write, ProgressBar(sys.stderr.isatty() and options.file is not None) as progress:
-        while True:
-            page = await stream.read(offset)
+        async for page in read_pages(stream, options.offset):
             data = encode_page(page, format_) if page.bodies else b""
             await asyncio.to_thread(write, data)
             remaining_bytes = page.lag_bytes
             progress.advance(
                 len(data), None if remaining_bytes is None else progress.transferred_bytes + len(data) + remaining_bytes
             )
-            offset = page.next_offset
-            if page.up_to_date:
-                return common.EXIT_OK
+    return common.EXIT_OK
+
+
+async def read_pages(stream: Stream, offset: Offset = START) -> AsyncIterator[Page]:
+    """Yield the pages from ``offset`` to the tail. There is at least one, which may be empty."""
+    while True:
+        page = await stream.read(offset)
+        yield page
+        if page.up_to_date or page.closed:
+            return
+        offset = page.next_offset
 
 
 @contextlib.contextmanager

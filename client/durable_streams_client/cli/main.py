@@ -10,6 +10,7 @@ from durable_streams_client.cli import (
     bench,
     completion,
     import_export,
+    migrate,
     postgres,
     prefixes,
     streams,
@@ -78,7 +79,7 @@ def build_parser() -> CommandParser:
         epilog=_EPILOG,
     )
     root.add_argument("-V", "--version", action="version", version=f"%(prog)s {version('durable-streams-cluster')}")
-    for module in (streams, prefixes, import_export, bench, subscriptions, postgres, token, completion):
+    for module in (streams, prefixes, import_export, migrate, bench, subscriptions, postgres, token, completion):
         module.register(root)
     root.add_command("admin", "inspect a deployment, change its members, back it up", _configure_admin)
     for entry_point in entry_points(group=ENTRY_POINT_GROUP):

@@ -1,0 +1,204 @@
+"""``durable-streams migrate``, which copies streams from another Durable Streams server.
+
+The command stores no checkpoint. Each run verifies that the target holds a prefix of the source, and appends the rest.
+The protocol has no stream IDs, so only this comparison can detect a recreated source. Each append is conditional on the
+target's tail offset, so neither a concurrent run nor a delayed request of a killed one can duplicate data.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import json
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from durable_streams_client import errors
+from durable_streams_client._internal.encoding import split_messages
+from durable_streams_client.cli import common
+from durable_streams_client.cli.import_export import encode_page, read_pages
+from durable_streams_client.cli.output import ProgressBar, print_lines
+from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.client import Client
+from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.tls import Tls
+from durable_streams_client.types import START, HeadResult, Offset, is_json
+
+APPEND_BYTES = 64 * 1024
+CONCURRENT_STREAMS = 8
+_REST_OF_LINE = re.compile(rb"[^\n]*\n")
+_REST_OF_CHARACTER = re.compile(rb".[\x80-\xbf]{0,3}", re.DOTALL)
+_DESCRIPTION = """\
+Copy streams from another Durable Streams server, with their content type, expiry and closed state.
+Run the command again to resume, or to copy new data. It never overwrites or duplicates data.
+Offsets change. For each stream, the command prints the source's tail offset and the offset that replaces it.
+"""
+_EXAMPLES = """\
+examples:
+  durable-streams migrate http://old:4437/v1/stream chat/1 chat/2
+  durable-streams migrate https://old.example.com/v1/stream --paths-from paths.txt --source-token-file token.txt"""
+
+
+def register(root: CommandParser) -> None:
+    """Add the ``migrate`` command."""
+    root.add_command("migrate", "copy streams from another server", _configure)
+
+
+def _configure(parser: CommandParser) -> None:
+    parser.add_argument("source", metavar="URL", help="the source, which serves each stream at URL/PATH")
+    parser.add_argument("paths", metavar="PATH", nargs="*", help="the streams to copy")
+    parser.add_argument("--paths-from", metavar="FILE", type=Path, help="a file with one path per line")
+    parser.add_argument("--source-token-file", metavar="FILE", type=Path, help="a file with the source's bearer token")
+    parser.add_argument("--source-ca", metavar="FILE", help="the source's CA (default: the system's trust store)")
+    common.add_output_option(parser)
+    common.define_client_command(parser, _migrate, _DESCRIPTION, _EXAMPLES)
+
+
+def _connect_source(options: argparse.Namespace) -> Client:
+    url = options.source.rstrip("/")
+    if not url.startswith(("http://", "https://")):
+        raise ValueError(f"the source must be a URL, such as http://old:4437/v1/stream, not {url!r}")
+    if not urlsplit(url).path:
+        url += "/."  # The client would otherwise add /v1/stream.
+    token = options.source_token_file.read_text().strip() if options.source_token_file else None
+    return Client(
+        url, token=token, tls=Tls(options.source_ca) if options.source_ca else None, timeout_s=options.timeout
+    )
+
+
+async def _migrate(client: Client, options: argparse.Namespace) -> int:
+    listed = options.paths_from.read_text(encoding="utf-8").split("\n") if options.paths_from else []
+    paths = dict.fromkeys(filter(None, [*options.paths, *listed]))
+    if not paths:
+        raise ValueError("the protocol cannot list streams: pass their paths as arguments or with --paths-from FILE")
+    pending, copied = iter(paths), 0
+
+    async def copy_pending(source: Client, progress: ProgressBar) -> None:
+        nonlocal copied
+        for path in pending:
+            try:
+                result = await _StreamCopier(source.stream(path), client.stream(path), progress).copy()
+            except (errors.DurableStreamError, ValueError) as error:
+                progress.clear()
+                common.report_error(": ".join([path, *getattr(error, "__notes__", ()), str(error)]), common.EXIT_FAILED)
+                if isinstance(error, errors.UnavailableError | errors.AuthenticationError):
+                    return  # The remaining streams would fail in the same way.
+            else:
+                copied += 1
+                progress.clear()
+                text = "{path}: {copiedBytes} new bytes; offset {sourceOffset} is now {offset}".format_map(result)
+                print_lines(json.dumps(result) if options.output == "json" else text)
+
+    async with _connect_source(options) as source:
+        with ProgressBar(sys.stderr.isatty()) as progress:
+            await asyncio.gather(*(copy_pending(source, progress) for _ in range(CONCURRENT_STREAMS)))
+    sys.stderr.write(f"copied {copied} of {len(paths)} streams; the source's offsets are not valid on the target\n")
+    if copied < len(paths):
+        return common.report_error("fix the errors above, and run the command again to resume", common.EXIT_FAILED)
+    return common.EXIT_OK
+
+
+class _StreamCopier:
+    """The copier of one stream. It buffers the source in the ``raw`` export format, which has no page boundaries."""
+
+    def __init__(self, source: Stream, target: Stream, progress: ProgressBar) -> None:
+        self._source = source
+        self._target = target
+        self._progress = progress
+        self._pages = read_pages(source)
+        self._buffer = bytearray()
+        self._source_offset = START
+        self._is_source_closed = False
+
+    async def copy(self) -> dict[str, object]:
+        """Bring the target up to date, and return the record to print."""
+        with _label_source_errors():
+            info = await self._source.head()
+        try:
+            offset = await self._verify_target(info)
+        except errors.StreamNotFoundError:
+            if self._source_offset != START:
+                raise  # The target was deleted during the comparison.
+            await self._target.create(
+                content_type=info.content_type,
+                ttl_s=info.ttl_s if info.expires_at_ms is None else None,
+                expires_at_ms=info.expires_at_ms,
+                metadata=info.metadata_json.encode() if info.metadata else None,
+            )
+            offset = await self._verify_target(info)  # Another run may have created it first.
+        json_stream, copied_bytes = is_json(info.content_type), 0
+        while data := await self._read_source(APPEND_BYTES, _REST_OF_LINE if json_stream else _REST_OF_CHARACTER):
+            body = b"[%b]" % data[:-1].replace(b"\n", b",") if json_stream else data
+            offset = (await self._target.append(body, if_match=offset)).next_offset
+            copied_bytes += len(data)
+        if self._source_offset < info.offset:
+            raise ValueError("the source's data ends before its tail offset; a cache may have served an old response")
+        if (info.closed or self._is_source_closed) and (await self._target.close()).next_offset != offset:
+            raise _conflict("was changed by another writer")
+        return {
+            "path": self._target.path,
+            "copiedBytes": copied_bytes,
+            "sourceOffset": self._source_offset,
+            "offset": offset,
+        }
+
+    async def _verify_target(self, source: HeadResult) -> Offset:
+        """Consume the part of the source that the target already has, and return the target's tail offset."""
+        target = await self._target.head()
+        if target.content_type.lower() != source.content_type.lower():
+            raise _conflict(f"has the content type {target.content_type}, but the source has {source.content_type}")
+        if target.closed and not source.closed:
+            raise _conflict("is closed, but the source is open")
+        if target.first_offset.strip("0_"):
+            raise _conflict("has been trimmed, so it cannot be compared with the source")
+        async for page in read_pages(self._target):
+            for record in split_messages(page) if page.is_json else page.bodies:
+                if page.is_json:
+                    is_equal = _is_same_message((await self._read_source(1, _REST_OF_LINE))[:-1], record)
+                else:
+                    is_equal = await self._read_source(len(record)) == record
+                if not is_equal:
+                    raise _conflict("has other data: it has another writer, or the source was recreated or trimmed")
+        return page.next_offset
+
+    async def _read_source(self, size: int, rest: re.Pattern[bytes] | None = None) -> bytes:
+        """Consume ``size`` bytes, or fewer at the tail. ``rest`` completes the unit that contains the last byte."""
+        with _label_source_errors():
+            while len(self._buffer) < size and (page := await anext(self._pages, None)):
+                self._buffer += encode_page(page, "raw")
+                self._source_offset, self._is_source_closed = page.next_offset, page.closed
+        if rest and (match := rest.match(self._buffer, size - 1)):
+            size = match.end()
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        self._progress.advance(len(data), None)
+        return data
+
+
+def _is_same_message(source: bytes, target: bytes) -> bool:
+    """Compare JSON messages. Ignore ``headers.offset``, which each server sets in Durable State events."""
+
+    def normalize(message: bytes) -> str:
+        value = json.loads(message)
+        if isinstance(value, dict) and isinstance(value.get("headers"), dict):
+            value["headers"].pop("offset", None)
+        return json.dumps(value)
+
+    return source == target or (b'"headers"' in source and normalize(source) == normalize(target))
+
+
+def _conflict(reason: str) -> ValueError:
+    return ValueError(f"the target stream {reason}; to replace it, delete it with durable-streams delete")
+
+
+@contextlib.contextmanager
+def _label_source_errors() -> Iterator[None]:
+    try:
+        yield
+    except errors.StreamNotFoundError:
+        raise ValueError("the source has no such stream; check the URL, or remove the path from the list") from None
+    except errors.DurableStreamError as error:
+        error.add_note("cannot read the source (see --source-token-file and --source-ca)")
+        raise
