@@ -1,10 +1,11 @@
 """The attacking process. Usage: python -m benchmarks.abuse.attackers PORT
 
 It reads a plan as one line of JSON from standard input, and attacks until that input is closed. The plan contains a
-list of groups, ``{"kind": ..., "count": ..., ...}``; see ``KINDS``. One epoll loop drives all connections at a low
-rate, because the benchmark measures the cost to the server, not the speed of a Python sender. A connection that the
-server closes is reopened after ``RECONNECT_DELAY_S``. On exit, the process prints each group's counts of
-disconnects and response statuses.
+list of groups, ``{"kind": ..., "count": ..., ...}``. A kind is ``reader`` or a key of ``REQUESTS_BY_KIND``.
+
+One epoll loop drives all connections at a low rate, because the benchmark measures the cost to the server, not the
+speed of a Python sender. A connection that the server closes is reopened after ``RECONNECT_DELAY_S``. On exit, the
+process prints each group's counts of disconnects and response statuses.
 """
 
 import collections
@@ -38,7 +39,6 @@ REQUESTS_BY_KIND = {
     "huge-head": b"GET /v1/stream/x HTTP/1.1\r\nhost: a\r\n" + (b"x: " + b"y" * 1000 + b"\r\n") * 20_000,
 }
 DRIP = {"dribble": b"z", "headers": b"", "fat-body": b"", "request-line": b"f"}
-KINDS = ("reader", *REQUESTS_BY_KIND)
 
 
 class AttackGroup:
