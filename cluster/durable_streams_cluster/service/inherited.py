@@ -9,7 +9,7 @@ no longer has the segment. The fork may be trimmed or deleted during the wait.
 
 import asyncio
 from collections import OrderedDict, defaultdict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import NamedTuple
@@ -27,6 +27,7 @@ from durable_streams_cluster.service.segment_server import (
     FindByCount,
     FindByTime,
     FindForkPoint,
+    FindTimes,
     Operation,
     Query,
     ReadRecords,
@@ -45,6 +46,8 @@ MAX_QUERIES = 4
 """Maximum number of queries in flight per shard and size class. A shard that is down delays no other."""
 CACHE_BYTES = 16 * MIB
 _ANSWER_OVERHEAD_BYTES = 1_024
+_TIME_BYTES = 80
+"""The memory of one time in a cached answer, and of its position in the query."""
 
 
 class SegmentLost(Exception):
@@ -178,6 +181,14 @@ class InheritedReader:
                 return position
         return meta.head
 
+    async def find_times(self, meta: StreamMeta, positions: Sequence[int]) -> list[int]:
+        """Run ``seek.find_times`` for those of the ascending ``positions`` that are in inherited segments."""
+        times_ms: list[int] = []
+        for segment in meta.inherited:
+            if inside := tuple(position for position in positions if segment.lo <= position < segment.hi):
+                times_ms += (await self._query(meta, segment, FindTimes(inside))).times_ms
+        return times_ms
+
     async def resolve_fork_point(self, fork: Fork) -> ResolvedFork | None:
         """Resolve a fork point in a segment that the source inherits. Return None if it needs no such segment."""
         located = forks.locate_fork_offset(self._view, fork)
@@ -237,4 +248,4 @@ def _overlapping(meta: StreamMeta, start: int, end: int) -> Iterator[tuple[Inher
 
 
 def _memory_bytes(answer: Answer) -> int:
-    return _ANSWER_OVERHEAD_BYTES + estimate_memory(answer.records)
+    return _ANSWER_OVERHEAD_BYTES + estimate_memory(answer.records) + _TIME_BYTES * len(answer.times_ms)

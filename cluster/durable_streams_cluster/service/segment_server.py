@@ -68,7 +68,13 @@ class FindForkPoint(msgspec.Struct, frozen=True, array_like=True, tag=5):
     sub_offset: int
 
 
-Operation = ReadRecords | FindBoundary | FindByCount | FindByTime | FindForkPoint
+class FindTimes(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Run ``seek.find_times``."""
+
+    positions: tuple[int, ...]
+
+
+Operation = ReadRecords | FindBoundary | FindByCount | FindByTime | FindForkPoint | FindTimes
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True):
@@ -107,6 +113,8 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
     records: tuple[Record, ...] = ()
     is_missing: bool = False
     """Whether the shard does not have the segment, even after a read barrier."""
+    times_ms: tuple[int, ...] = ()
+    """The result of ``FindTimes``."""
 
 
 _MISSING = Answer(is_missing=True)
@@ -183,6 +191,8 @@ class SegmentServer:
             case FindForkPoint(start=start, sub_offset=sub_offset):
                 point = yield from forks.find_fork_point(view, ref, meta, start, sub_offset, self._scans)
                 return Answer(point.position)
+            case FindTimes(positions=positions):
+                return Answer(times_ms=tuple((yield from seek.find_times(view, ref, meta, positions))))
             case _:
                 assert_never(operation)
 

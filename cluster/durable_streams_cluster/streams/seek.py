@@ -53,14 +53,14 @@ class MessageCounter:
 
     def take(self, record: Record) -> Generator[None, None, Record]:
         """Count the record's appends, and return the record up to the append that reaches the count."""
-        for append in _split(record):
+        for append in split_record(record):
             yield from self.count(append)
             if self.remaining <= 0:
                 return record.between(record.start, append.end)
         return record
 
 
-def _split(record: StoredRecord) -> Sequence[StoredRecord]:
+def split_record(record: StoredRecord) -> Sequence[StoredRecord]:
     """Return a record for each append. A record of several appends is loaded; it has at most ``MAX_ENTRY_BYTES``."""
     if not record.boundaries:
         return (record,)
@@ -116,7 +116,7 @@ def _appends_before(view: SeekView, ref: StreamRef, meta: StreamMeta, end: int) 
                 if record.end <= high:
                     yield record, True
                 continue
-            for append in reversed(_split(record.between(low, high))):
+            for append in reversed(split_record(record.between(low, high))):
                 yield append, False
             if record.start <= low:
                 break  # Another step would make the store skip over the tombstones of the trimmed records.
@@ -153,6 +153,23 @@ def find_by_time(view: SeekView, ref: StreamRef, meta: StreamMeta, unix_ms: int)
         lookups += 1
         cost += _LOOKUP_COST + record.size
     return low
+
+
+def find_times(
+    view: SeekView, ref: StreamRef, meta: StreamMeta, positions: Sequence[int]
+) -> Generator[None, None, list[int]]:
+    """Return the wall time of the append that holds each of the retained bytes at the ascending ``positions``."""
+    segments = read.segments(view, ref, meta)
+    times_ms, record, cost = [], None, 0
+    for position in positions:
+        if cost >= SLICE_COST:
+            cost = 0
+            yield
+        if record is None or record.end <= position:
+            _, record = find_record_after(view, segments, position)
+            cost += _LOOKUP_COST + record.size
+        times_ms.append(record.wall_ms)
+    return times_ms
 
 
 def find_record_after(

@@ -205,6 +205,7 @@ HTTP: Mapping[str, Row] = {
     "stream.multiplex awareness": Row(
         multiplexed("streams", "../yjs/{t}/docs/d?awareness=a"), "read", [LIVE_READS], awareness
     ),
+    "view.appends": Row(http("GET /v1/stream/{t}/json?view=appends"), "read", setup=json_stream),
     "view.state": Row(http("GET /v1/stream/{t}/json?view=state"), "read", setup=json_stream),
     "yjs.document.put": Row(document, "create", CREATES),
     "yjs.document.post": Row(lambda t: t.http(f"POST {DOCUMENT}", content=t.update), "append", APPENDS, document),
@@ -502,6 +503,7 @@ GATEWAY_METHODS = {
     *ADMIN_METHODS,
     "broadcast.publish",
     "broadcast.listen",
+    "console.list_appends",
     *(f"subscriptions.{operation}" for operation in SUBSCRIPTION_OPERATIONS.split()),
 }
 UNDECODABLE = b"\xc1"

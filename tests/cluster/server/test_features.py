@@ -27,6 +27,7 @@ PROBES = {
     "yjs": ("PUT", "/v1/yjs/notes/docs/{name}", 201, 404),
 }
 ROUTES = {
+    "console": "view.appends",
     "proxy": "proxy.create",
     "revocation": "tokens.revoke",
     "state": "view.state",

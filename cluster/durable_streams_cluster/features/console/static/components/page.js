@@ -5,11 +5,12 @@ import { h } from "../lib/dom.js";
 /**
  * Create the heading of a view, and set the title of the browser tab.
  *
- * @param {{title: string, subtitle?: any, breadcrumbs?: {label: string, href: string}[],
+ * @param {{title: string | Node, subtitle?: any, breadcrumbs?: {label: string, href: string}[],
  *   badges?: any, actions?: any}} options
  */
 export function pageHeader({ title, subtitle, breadcrumbs = [], badges, actions }) {
   const heading = h("h1", title);
+  heading.ariaLabel = title instanceof Node ? heading.textContent : null;
   document.title = `${heading.textContent} · Durable Streams`;
   const crumbs = breadcrumbs.map(({ label, href }) => h("li", href ? h("a", { href }, label) : label));
   return h(

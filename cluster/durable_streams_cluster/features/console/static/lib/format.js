@@ -37,6 +37,12 @@ export function formatTime(time) {
   return TIME.format(new Date(time));
 }
 
+/** Format a time in the user's time zone with milliseconds, such as "2030-01-31 14:05:09.120". */
+export function formatPreciseTime(time) {
+  const date = new Date(time);
+  return new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, -1).replace("T", " ");
+}
+
 /** Format a time relative to now, such as "5 min ago" or "in 2 h". */
 export function formatRelativeTime(time) {
   const aheadMs = new Date(time) - Date.now();

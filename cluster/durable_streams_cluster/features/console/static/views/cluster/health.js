@@ -3,6 +3,25 @@
 /** @typedef {{label: string, tone: string, detail?: string}} Health The label and tone of a badge, and the reason. */
 
 const REJECTING_APPENDS = { label: "Rejecting appends", tone: "danger" };
+const WRITE_MODES = {
+  sealed: {
+    label: "Sealed",
+    tone: "warning",
+    detail: "It rejects writes, because another deployment may have replaced it.",
+  },
+  "read-only": {
+    label: "Read-only",
+    tone: "warning",
+    detail: 'It rejects writes until you run "durable-streams admin read-only off".',
+  },
+};
+
+/** Return the status without the rejections of read-only shards, which are not failures of their nodes. */
+export function omitExpectedRejections(status) {
+  const isExpected = (node) => status.shards[node.shard].writeMode in WRITE_MODES;
+  const nodes = status.nodes.map((node) => (isExpected(node) ? { ...node, appendRejection: null } : node));
+  return { ...status, nodes };
+}
 
 /**
  * Return the health of the cluster.
@@ -44,7 +63,34 @@ export function assessBucket({ lostBlocks, uploadFailing, inheritedObjects }) {
   return { label: "OK", tone: "success", detail };
 }
 
+/**
+ * Return a sentence for each restricted write mode and for each failing node.
+ * @param {object} status A response of `GET /v1/admin/status`.
+ */
+export function listProblems({ shards, nodes }) {
+  const problems = [];
+  for (const [mode, { detail }] of Object.entries(WRITE_MODES)) {
+    const affected = shards.filter((shard) => shard.writeMode === mode);
+    const subjects = affected.length === shards.length ? ["The deployment"] : affected.map(({ id }) => `Shard ${id}`);
+    problems.push(...subjects.map((subject) => `${subject} is ${mode}. ${detail}`));
+  }
+  const shardsByProblem = new Map();
+  for (const node of nodes) {
+    const { label, tone } = assessNode(node);
+    if (tone === "success") continue;
+    const problem = `Node ${node.node} is ${label.toLowerCase()}`;
+    shardsByProblem.set(problem, [...(shardsByProblem.get(problem) ?? []), node.shard]);
+  }
+  for (const [problem, ids] of shardsByProblem) {
+    const location = ids.length === shards.length ? "" : ` in shard${ids.length > 1 ? "s" : ""} ${ids.join(", ")}`;
+    problems.push(`${problem}${location}.`);
+  }
+  return problems;
+}
+
 function assessAvailable(shards, nodes) {
+  const restricted = shards.find((shard) => shard.writeMode in WRITE_MODES);
+  if (restricted) return { ...WRITE_MODES[restricted.writeMode], detail: undefined };
   if (nodes.some((node) => node.appendRejection)) return REJECTING_APPENDS;
   const buckets = shards.filter((shard) => shard.bucket).map((shard) => assessBucket(shard.bucket));
   const isHealthy = [...nodes.map(assessNode), ...buckets].every(({ tone }) => tone === "success");

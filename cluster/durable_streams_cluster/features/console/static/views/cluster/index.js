@@ -5,8 +5,9 @@ import { h, loadStyles } from "../../lib/dom.js";
 import { keepUpdated } from "../../lib/live.js";
 import { patch } from "../../lib/patch.js";
 import { bucketCard } from "./bucket.js";
-import { assessHealth, isAvailable } from "./health.js";
+import { assessHealth, isAvailable, omitExpectedRejections } from "./health.js";
 import { membersCard } from "./members.js";
+import { showProblems } from "./problems.js";
 import { countReachable, shardsCard } from "./shards.js";
 import { trafficCharts } from "./traffic-charts.js";
 import { TrafficHistory } from "./traffic.js";
@@ -19,6 +20,7 @@ const trafficHistory = new TrafficHistory();
 /** Render `#/cluster`. */
 export async function render({ root, signal }) {
   const healthBadge = h("span", { role: "status" });
+  const problems = h("div");
   const summary = h("div", { class: "grid" });
   const members = h("div", { class: "stack" });
   const cardsByShard = new Map();
@@ -27,7 +29,9 @@ export async function render({ root, signal }) {
   let charts;
   let isSharded;
 
-  function update(status) {
+  function update(response) {
+    const status = omitExpectedRejections(response);
+    showProblems(problems, status);
     const health = assessHealth(status);
     patch(healthBadge, badge(health.label, health.tone));
     patch(summary, ...summaryStats(status));
@@ -56,7 +60,7 @@ export async function render({ root, signal }) {
   const sections = isSharded
     ? [overview.element, buckets.element, charts.element, members]
     : [members, buckets.element, charts.element];
-  root.append(pageHeader({ title: "Cluster", badges: [healthBadge] }), notice, summary, ...sections);
+  root.append(pageHeader({ title: "Cluster", badges: [healthBadge] }), notice, problems, summary, ...sections);
 }
 
 function summaryStats({ cluster, servedBy, shards, nodes, gateway }) {

@@ -2,6 +2,7 @@
 
 import { button } from "../../components/button.js";
 import { badge, card, pageHeader } from "../../components/page.js";
+import { pathLabel } from "../../components/path.js";
 import { banner, emptyState } from "../../components/states.js";
 import { h, loadStyles, replace } from "../../lib/dom.js";
 import { poll } from "../../lib/poll.js";
@@ -26,14 +27,14 @@ export async function render({ root, path, signal }) {
   let stream = await describeStream(path, signal);
   const breadcrumbs = folderBreadcrumbs(path);
   if (stream === null) {
-    root.append(pageHeader({ title: path, breadcrumbs }), card({}, notFoundState(path)));
+    root.append(pageHeader({ title: pathLabel(path), breadcrumbs }), card({}, notFoundState(path)));
     return;
   }
   const details = detailsPanel(await fetchAncestors(stream, signal));
   const notice = h("div", { class: "stream-region" });
   const header = region(() =>
     pageHeader({
-      title: path,
+      title: pathLabel(path),
       breadcrumbs,
       badges: stream ? stateBadges(stream) : [badge("Deleted", "danger")],
       actions: ACTIONS.filter(isAvailable).map((action) =>

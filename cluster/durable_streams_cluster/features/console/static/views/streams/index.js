@@ -10,6 +10,7 @@ import { poll } from "../../lib/poll.js";
 import { href, navigate, updateQuery } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import { addShortcut } from "../../lib/shortcuts.js";
+import { watchProblems } from "../cluster/problems.js";
 import { watchListing } from "./changes.js";
 import { openCreateDialog } from "./create.js";
 import { findListedStream } from "./operations.js";
@@ -63,6 +64,7 @@ export async function render({ root, query, signal }) {
       title: "Streams",
       actions: mayCreate ? [button({ label: "New stream", icon: "plus", variant: "primary", onclick: create })] : [],
     }),
+    watchProblems(signal),
     h("div", { class: "toolbar" }, searchForm(position.prefix, (prefix) => move({ prefix }), signal), grouping, usage),
     results.element,
   );

@@ -1,6 +1,7 @@
 /** The table of the stream list. */
 
 import { icon } from "../../components/icon.js";
+import { pathLabel } from "../../components/path.js";
 import { table } from "../../components/table.js";
 import { h } from "../../lib/dom.js";
 import { formatBytes, formatRelativeTime, formatTime } from "../../lib/format.js";
@@ -19,8 +20,7 @@ export function streamTable() {
   return table({
     label: "Streams",
     rowKey: (entry) => entry.path,
-    rowHref: ({ path, isFolder }) =>
-      isFolder ? href("streams", "", { prefix: path, view: "folders" }) : href("streams", path),
+    rowHref: entryHref,
     columns: [
       { header: "Path", cell: pathCell, class: "streams-path" },
       streamColumn("State", (stream) => h("span", { class: "streams-badges" }, stateBadges(stream))),
@@ -32,21 +32,27 @@ export function streamTable() {
   });
 }
 
+function entryHref({ path, isFolder }) {
+  return isFolder ? href("streams", "", { prefix: path, view: "folders" }) : href("streams", path);
+}
+
 function pathCell({ path, isFolder }) {
   return h(
-    "span",
-    { class: "streams-name", title: path },
+    "a",
+    { class: "streams-name", href: entryHref({ path, isFolder }), "aria-label": path },
     icon(isFolder ? "folder" : "streams"),
-    h("span", { class: "mono truncate" }, path),
+    pathLabel(path),
   );
 }
 
 function clipped(text) {
-  return h("span", { class: "streams-clipped muted truncate", title: text }, text);
+  return text && h("span", { class: "streams-clipped muted truncate", title: text }, text);
 }
 
+/** Return the metadata as one line. The title comes first, so that it is cut off last. */
 function summarize(metadata) {
-  const fields = Object.entries(metadata).map(
+  const ordered = "title" in metadata ? { title: metadata.title, ...metadata } : metadata;
+  const fields = Object.entries(ordered).map(
     ([key, value]) => `${key}: ${typeof value === "string" ? value : JSON.stringify(value)}`,
   );
   return fields.join(", ").slice(0, MAX_METADATA_CHARS);

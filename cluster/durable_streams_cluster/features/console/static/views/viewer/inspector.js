@@ -9,14 +9,15 @@ import { indent } from "./json.js";
 
 const MAX_CHARS = 20_000;
 
-/** Show the start of `text`, indented if `isJson`, with a button that copies all of it unchanged. */
-export function inspect({ title, text, isJson }) {
+/** Show `details` and the start of `text`, indented if `isJson`, with a button that copies all of it unchanged. */
+export function inspect({ title, text, isJson, details }) {
   const shown = text.slice(0, MAX_CHARS);
-  const size = `${formatCount(text.length)} characters`;
+  const size = `${formatCount(text.length)} character${text.length === 1 ? "" : "s"}`;
   const summary = shown === text ? size : `The first ${formatCount(MAX_CHARS)} of ${size}`;
   const body = h(
     "div",
     { class: "stack" },
+    details,
     h("div", { class: "row" }, h("span", { class: "muted spacer" }, summary), copyButton(text, { label: "Copy" })),
     h(
       "pre",

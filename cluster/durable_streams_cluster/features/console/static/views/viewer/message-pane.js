@@ -1,13 +1,17 @@
-/** The JSON, text and hex views: a window of the stream that moves as the user scrolls. */
+/** The JSON, text, hex and response views: a window of the stream that moves as the user scrolls. */
 
 import { button } from "../../components/button.js";
+import { properties } from "../../components/page.js";
 import { emptyState } from "../../components/states.js";
 import { toast } from "../../components/toast.js";
 import { h, replace } from "../../lib/dom.js";
-import { formatCount } from "../../lib/format.js";
+import { formatCount, formatPreciseTime } from "../../lib/format.js";
+import { AppendIndex } from "./appends.js";
 import { renderHex, renderJson, renderText } from "./formats.js";
+import { shortenOffset } from "./go-to.js";
 import { inspect } from "./inspector.js";
 import { PageWindow } from "./page-window.js";
+import { ResponseText } from "./response.js";
 import { decode, RowIndex } from "./rows.js";
 import { ROW_HEIGHT_PX, VirtualList } from "./virtual-list.js";
 
@@ -17,6 +21,9 @@ const PREFETCH_PX = 20 * ROW_HEIGHT_PX;
 const COLUMN_WIDTH_PX = 7.4;
 const ROW_PADDING_PX = 48;
 const MIN_COLUMNS = 20;
+const MAX_OFFSET_CHARS = 14;
+/** A response has many more chunks than one page, so its view loads history up to this size. */
+const RESPONSE_HISTORY_BYTES = 512 * 1024;
 
 /** The list of messages, with the controls that load older and newer pages. */
 export class MessagePane {
@@ -24,6 +31,10 @@ export class MessagePane {
   #layout = { format: "json", filter: "", columns: 120 };
   #index;
   #list;
+  #appends;
+  /** The joined text, or null in the other views. */
+  #response = null;
+  #responseBox = h("div", { class: "viewer-response", tabindex: "0", role: "region", "aria-label": "Response" });
   #isPaging = false;
   #placeholder = h("div", { class: "viewer-placeholder" });
   #startLabel = h("span", { class: "muted" });
@@ -43,6 +54,7 @@ export class MessagePane {
   constructor(options) {
     const { reader, signal } = options;
     this.#options = options;
+    this.#appends = new AppendIndex(options);
     this.model = new PageWindow(reader, (change) => this.#handleChange(change));
     this.#list = new VirtualList({
       label: "Messages",
@@ -55,11 +67,13 @@ export class MessagePane {
       "div",
       { class: "viewer-pane" },
       this.#list.element,
+      this.#responseBox,
       this.#placeholder,
       h("div", { class: "viewer-footer" }, this.#summary, this.#startLabel, this.#olderButton, this.#newerButton),
     );
     const observer = new ResizeObserver(([{ contentRect }]) => {
-      const columns = Math.floor((contentRect.width - ROW_PADDING_PX) / COLUMN_WIDTH_PX);
+      const gutterPx = parseFloat(getComputedStyle(this.element).getPropertyValue("--gutter-width"));
+      const columns = Math.floor((contentRect.width - gutterPx - ROW_PADDING_PX) / COLUMN_WIDTH_PX);
       if (contentRect.width) this.configure({ columns: Math.max(columns, MIN_COLUMNS) });
     });
     observer.observe(this.element);
@@ -79,6 +93,7 @@ export class MessagePane {
     if (Object.entries(changes).every(([name, value]) => this.#layout[name] === value)) return;
     Object.assign(this.#layout, changes);
     this.#rebuild();
+    this.#loadResponseHistory();
   }
 
   /** Update the footer and the empty state. */
@@ -93,7 +108,8 @@ export class MessagePane {
     this.#startLabel.hidden = model.hasOlder;
     this.#olderButton.hidden = !model.hasOlder;
     this.#newerButton.hidden = !model.hasNewer || this.#list.isPinned;
-    this.#list.element.hidden = !rows.length;
+    this.#list.element.hidden = !rows.length || this.#response !== null;
+    this.#responseBox.hidden = !rows.length || this.#response === null;
     this.#placeholder.hidden = rows.length > 0;
     if (!rows.length) replace(this.#placeholder, this.#renderEmptyState());
   }
@@ -110,22 +126,41 @@ export class MessagePane {
   #handleChange(change) {
     if (change === "loaded") this.#list.reset();
     if (change === "appended") {
-      this.#index.add(this.model.lastPage);
-      this.#show();
+      this.#show([this.model.lastPage]);
     } else {
       this.#rebuild();
+    }
+    if (change === "loaded") {
+      this.#responseBox.scrollTop = this.#list.isPinned ? this.#responseBox.scrollHeight : 0;
+      this.#loadResponseHistory();
     }
     this.#options.onChange();
   }
 
-  #rebuild() {
-    this.#index = new RowIndex({ isJson: this.#options.isJson, ...this.#layout });
-    for (const page of this.model.pages) this.#index.add(page);
-    this.#show();
+  async #loadResponseHistory() {
+    const { model } = this;
+    const countBytes = () => model.pages.reduce((sum, page) => sum + page.bytes.length, 0);
+    while (this.#response && this.#list.isPinned && model.hasOlder && countBytes() < RESPONSE_HISTORY_BYTES) {
+      if (!(await this.#loadPage(-1))) return;
+    }
   }
 
-  #show() {
+  #rebuild() {
+    this.#index = new RowIndex({ isJson: this.#options.isJson, ...this.#layout });
+    this.#response = this.#layout.format === "response" ? new ResponseText(this.#options.isJson) : null;
+    this.#show(this.model.pages);
+  }
+
+  #show(newPages) {
+    const box = this.#responseBox;
+    const wasAtEnd = box.scrollHeight - box.clientHeight - box.scrollTop < ROW_HEIGHT_PX;
+    for (const page of newPages) {
+      this.#index.add(page);
+      this.#response?.add(page);
+    }
+    if (box.firstChild !== this.#response?.element) replace(box, this.#response?.element);
     this.refresh();
+    if (this.#response && this.#list.isPinned && wasAtEnd) box.scrollTop = box.scrollHeight;
     this.#list.setRows(this.#index.rows);
   }
 
@@ -140,16 +175,23 @@ export class MessagePane {
     }
   }
 
-  async #page(direction) {
-    if (this.#isPaging) return;
-    const { signal, onLeaveEnd } = this.#options;
+  #page(direction) {
+    this.#options.onLeaveEnd();
+    this.#loadPage(direction);
+  }
+
+  /** Load the older or the newer page, and return whether that succeeded. */
+  async #loadPage(direction) {
+    if (this.#isPaging) return false;
+    const { signal } = this.#options;
     this.#isPaging = true;
-    onLeaveEnd();
     try {
       await (direction < 0 ? this.model.loadOlder(signal) : this.model.loadNewer(signal));
       this.refresh();
+      return true;
     } catch (error) {
       if (!signal.aborted) toast(`Cannot load more messages: ${error.message}`, "danger");
+      return false;
     } finally {
       this.#isPaging = false;
     }
@@ -165,7 +207,20 @@ export class MessagePane {
     // A character takes up to four bytes.
     const text = decode({ bytes, start, end }, 4 * columns).slice(0, 2 * columns);
     const line = text.replace(/\r?\n$/, "").replace(/\r?\n\s*/g, " ");
-    return h("div", props, format === "json" ? renderJson(line.trimStart(), filter) : renderText(line, filter));
+    const row = h("div", props, format === "json" ? renderJson(line.trimStart(), filter) : renderText(line, filter));
+    row.classList.add("has-gutter");
+    if (start === record.start) this.#fillGutter(row, record);
+    return row;
+  }
+
+  async #fillGutter(row, record) {
+    const append = await this.#appends.find(record);
+    if (!append) return;
+    const time = formatPreciseTime(append.time);
+    const offset = shortenOffset(append.offset);
+    row.dataset.time = time.split(" ")[1];
+    row.dataset.offset = offset.length > MAX_OFFSET_CHARS ? `…${offset.slice(1 - MAX_OFFSET_CHARS)}` : offset;
+    row.title = `Appended ${time} at offset ${append.offset}`;
   }
 
   #open({ record }) {
@@ -174,6 +229,17 @@ export class MessagePane {
     onLeaveEnd();
     const text = decode(record);
     const isJsonLine = this.#layout.format === "json" && /^\s*[[{]/.test(text);
-    inspect({ title: isJson ? "Message" : "Line", text, isJson: isJson || isJsonLine });
+    const details = h("div");
+    this.#appends.find(record).then((append) => replace(details, describeAppend(append)));
+    inspect({ title: isJson ? "Message" : "Line", text, isJson: isJson || isJsonLine, details });
   }
+}
+
+function describeAppend(append) {
+  if (!append) return h("p", { class: "muted" }, "The time and the offset are not available.");
+  return properties([
+    ["Local time", h("time", { class: "mono", datetime: append.time }, formatPreciseTime(append.time))],
+    ["Offset", h("span", { class: "mono" }, append.offset)],
+    ["Next offset", h("span", { class: "mono" }, append.nextOffset)],
+  ]);
 }

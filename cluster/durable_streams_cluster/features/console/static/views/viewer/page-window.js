@@ -50,7 +50,11 @@ export class PageWindow {
 
   /** Replace the window with the newest page. */
   async load(signal) {
-    const page = await this.#reader.readLatest(signal);
+    this.reset(await this.#reader.readLatest(signal));
+  }
+
+  /** Replace the window with `page`. */
+  reset(page) {
     this.pages = [{ ...page, key: 0 }];
     this.#onChange("loaded");
   }

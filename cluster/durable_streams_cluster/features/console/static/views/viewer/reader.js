@@ -28,7 +28,7 @@ export function positionOf(offset) {
   return Number(offset.split("_")[1]);
 }
 
-/** Source of the pages of one stream. Every method returns a promise of a {@link Page}, or rejects with an ApiError. */
+/** Source of the pages of one stream. Each `read` method resolves to a {@link Page}, or rejects with an ApiError. */
 export class StreamReader {
   #route;
   #cursor = null;
@@ -55,6 +55,18 @@ export class StreamReader {
     const live = isLive && { live: "long-poll", cursor: this.#cursor };
     const page = await this.#read({ offset, limit: FORWARD_PAGE_MESSAGES, ...live }, signal);
     return { ...page, startOffset: offset };
+  }
+
+  /** Read the page that starts at `{offset}` or at the time `{since}`. */
+  async readFrom(start, signal) {
+    const page = await this.#read({ ...start, limit: HISTORY_PAGE_MESSAGES }, signal);
+    return { ...page, isAtStart: page.isAtStart || positionOf(page.startOffset) === 0 };
+  }
+
+  /** List the offsets, times and message counts of the next appends after `offset`. */
+  async listAppends(offset, signal) {
+    const { bytes } = await this.#read({ view: "appends", offset }, signal);
+    return JSON.parse(new TextDecoder().decode(bytes));
   }
 
   /** Read the current rows of a state stream, as one change event per row. */

@@ -11,7 +11,7 @@ import { positionOf } from "./reader.js";
 
 export const HEX_ROW_BYTES = 16;
 /** One append can hold millions of records, which would exceed the browser's maximum element height. */
-const MAX_ROWS_PER_PAGE = 100_000;
+export const MAX_ROWS_PER_PAGE = 100_000;
 const LINE_FEED = 0x0a;
 const SPACE = 0x20;
 /** A longer line continues as a new record. This bounds the work of extending it with each page. */
@@ -28,6 +28,8 @@ const messagesByPage = new WeakMap();
  * @property {number} start
  * @property {number} end
  * @property {number} address The position of the first byte in the stream, or 0 for a JSON message.
+ * @property {import("./reader.js").Page} page The page in which the record starts.
+ * @property {number} [index] The number of JSON messages before this one in its page.
  *
  * @typedef {object} Row
  * @property {number} key
@@ -94,6 +96,7 @@ export class RowIndex {
   *#splitBytes(page) {
     let { bytes, key } = page;
     let address = positionOf(page.startOffset);
+    const firstPage = this.#incomplete?.record.page ?? page;
     if (this.#incomplete) {
       const { record, rowCount, recordCount, matchCount } = this.#incomplete;
       const head = record.bytes.subarray(record.start, record.end);
@@ -111,6 +114,7 @@ export class RowIndex {
           ? start + HEX_ROW_BYTES - ((address + start) % HEX_ROW_BYTES)
           : bytes.indexOf(LINE_FEED, start) + 1 || Infinity;
       const record = { key: key + start, bytes, start, end: Math.min(end, bytes.length), address: address + start };
+      record.page = start === 0 ? firstPage : page;
       if (end > bytes.length && bytes.length - start < MAX_JOINED_BYTES) {
         const { recordCount, matchCount } = this;
         this.#incomplete = { record, rowCount: this.rows.length, recordCount, matchCount };
@@ -131,12 +135,13 @@ export class RowIndex {
   }
 }
 
-function splitMessages(page) {
+/** Return the records of a JSON page, but at most one more than `MAX_ROWS_PER_PAGE`. */
+export function splitMessages(page) {
   if (!messagesByPage.has(page)) {
     const { bytes, key } = page;
     const records = [];
     for (const [start, end] of splitArray(bytes)) {
-      records.push({ key: key + start, bytes, start, end, address: 0 });
+      records.push({ key: key + start, bytes, start, end, address: 0, page, index: records.length });
       if (records.length > MAX_ROWS_PER_PAGE) break;
     }
     messagesByPage.set(page, records);

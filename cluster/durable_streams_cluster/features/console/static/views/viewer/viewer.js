@@ -14,15 +14,17 @@ import { h, loadStyles, replace } from "../../lib/dom.js";
 import { currentRoute, updateQuery } from "../../lib/router.js";
 import { addShortcut } from "../../lib/shortcuts.js";
 import { follow } from "./follower.js";
+import { askForPage } from "./go-to.js";
 import { MessagePane } from "./message-pane.js";
 import { StreamReader } from "./reader.js";
+import { hasResponseChunks } from "./response.js";
 import { hasChangeEvents } from "./state-rows.js";
 import { TablePane } from "./table-pane.js";
 
 await loadStyles(new URL("./viewer.css", import.meta.url));
 
 const FILTER_DELAY_MS = 120;
-const VIEW_LABELS = { json: "JSON", text: "Text", hex: "Hex", table: "Table" };
+const VIEW_LABELS = { json: "JSON", text: "Text", hex: "Hex", table: "Table", response: "Response" };
 const STATUS_BADGES = {
   loading: ["Connecting", "neutral"],
   live: ["Live", "success"],
@@ -71,6 +73,7 @@ class Viewer {
   #body = h("div", { class: "viewer-body" });
   #filterInput = h("input", { type: "search", placeholder: "Filter", "aria-label": "Filter messages", maxlength: 200 });
   #pauseButton = button({ label: "Pause", icon: "pause", onclick: () => this.#togglePause() });
+  #goToButton = button({ label: "Go to", onclick: () => this.#goTo() });
   #latestButton = button({ label: "Latest", icon: "arrow-down", onclick: () => this.#jumpToLatest() });
 
   constructor({ path, contentType, signal }) {
@@ -81,19 +84,20 @@ class Viewer {
     this.#isJson = mediaType === "application/json";
     this.#views = ["json", "text", "hex"];
     if (this.#isJson && query.get("view") === "table") this.#views.push("table");
+    if (query.get("view") === "response") this.#views.push("response");
     this.#view = this.#views.includes(query.get("view")) ? query.get("view") : defaultView(mediaType);
     this.#messages = new MessagePane({
       reader: this.#reader,
       isJson: this.#isJson,
       signal,
-      onChange: () => this.#offerTable(),
+      onChange: () => this.#offerViews(),
       onLeaveEnd: () => this.#pausedBy || this.#setPausedBy("scroll"),
       onReachEnd: () => this.#pausedBy === "scroll" && this.#setPausedBy(null),
     });
     this.#table = new TablePane({ reader: this.#reader, type: query.get("type"), signal });
     this.#filterInput.value = query.get("filter") ?? "";
 
-    const controls = [this.#badge, this.#latestButton, this.#pauseButton];
+    const controls = [this.#badge, this.#goToButton, this.#latestButton, this.#pauseButton];
     const toolbar = h("div", { class: "viewer-toolbar" }, this.#tabs, this.#filterInput, controls);
     this.element = h("section", { class: "viewer", "aria-label": "Stream content" }, toolbar, this.#notice, this.#body);
     this.#listen();
@@ -125,14 +129,25 @@ class Viewer {
     document.addEventListener("visibilitychange", () => this.#restart(), { signal });
     addShortcut({ keys: "/", description: "Filter messages", run: () => this.#filterInput.focus(), signal });
     addShortcut({ keys: "p", description: "Pause or resume the live tail", run: () => this.#togglePause(), signal });
+    addShortcut({ keys: "o", description: "Go to a time or an offset", run: () => this.#goTo(), signal });
     addShortcut({ keys: "l", description: "Jump to the latest message", run: () => this.#jumpToLatest(), signal });
   }
 
-  #offerTable() {
-    if (this.#isJson && !this.#views.includes("table") && hasChangeEvents(this.#messages.model.lastPage)) {
-      this.#views.push("table");
-      this.#renderTabs();
-    }
+  #offerViews() {
+    const page = this.#messages.model.lastPage;
+    const count = this.#views.length;
+    if (this.#isJson && !this.#views.includes("table") && hasChangeEvents(page)) this.#views.push("table");
+    if (!this.#views.includes("response") && hasResponseChunks(page, this.#isJson)) this.#views.push("response");
+    if (this.#views.length > count) this.#renderTabs();
+  }
+
+  async #goTo() {
+    if (this.#goToButton.hidden) return;
+    const page = await askForPage(this.#reader, this.#signal);
+    if (!page) return;
+    this.#setPausedBy("user");
+    this.#messages.model.reset(page);
+    this.#render();
   }
 
   #selectView(view) {
@@ -144,8 +159,8 @@ class Viewer {
   }
 
   #configurePane() {
-    // The hex dump of a byte stream has no records that a filter could select.
-    this.#filterInput.disabled = this.#view === "hex" && !this.#isJson;
+    // Joined text and the hex dump of a byte stream have no records that a filter could select.
+    this.#filterInput.disabled = this.#view === "response" || (this.#view === "hex" && !this.#isJson);
     this.#pane.configure({ format: this.#view, filter: this.#filterInput.disabled ? "" : this.#filterInput.value });
   }
 
@@ -208,6 +223,7 @@ class Viewer {
     const isPaused = this.#pausedBy && !this.#hasEnded;
     replace(this.#badge, badge(...STATUS_BADGES[isPaused ? "paused" : this.#status]));
     replace(this.#pauseButton, icon(isPaused ? "play" : "pause"), isPaused ? "Resume" : "Pause");
+    this.#goToButton.hidden = this.#pane === this.#table || this.#status === "deleted";
     this.#pauseButton.hidden = this.#hasEnded;
     this.#latestButton.hidden = !this.#pausedBy || this.#pane === this.#table || this.#status === "deleted";
     this.#messages.refresh();

@@ -90,7 +90,7 @@ export class VirtualList {
 
   #handleScroll() {
     const { scrollTop } = this.element;
-    if (scrollTop === this.#scrollTop) return;
+    if (scrollTop === this.#scrollTop || this.element.hidden) return;
     const direction = Math.sign(scrollTop - this.#scrollTop);
     this.#render();
     // The browser also scrolls up when the list grows taller, but then the list is still at its end.

@@ -1,0 +1,103 @@
+/** AI responses as joined text. It reads the chunks of the Vercel AI SDK, AG-UI, OpenAI and Anthropic. */
+
+import { h } from "../../lib/dom.js";
+import { renderText } from "./formats.js";
+import { decode, splitMessages } from "./rows.js";
+
+/** Chunks after which the IDs of parts may repeat. */
+const START_TYPES = new Set(["start", "start-step", "message_start", "response.created"]);
+const LABELS_BY_TYPE = [
+  [/^(text-delta|TEXT_MESSAGE_(CONTENT|CHUNK)|response\.(output_text|refusal)\.delta)$/, "Text"],
+  [/^(reasoning-delta|REASONING_MESSAGE_(CONTENT|CHUNK)|response\.reasoning\w*\.delta)$/, "Reasoning"],
+  [/^(tool-input-delta|TOOL_CALL_(ARGS|CHUNK)|response\.function_call_arguments\.delta)$/, "Tool input"],
+];
+/** Detection runs on every page of every stream, so it looks only at the start. */
+const SAMPLE_BYTES = 64 * 1024;
+const MAX_PARTS = 1000;
+
+/** Return whether a page has chunks of an AI response. */
+export function hasResponseChunks(page, isJson) {
+  const sample = { key: page.key, bytes: page.bytes.subarray(0, SAMPLE_BYTES) };
+  const text = new TextDecoder().decode(sample.bytes);
+  if (!/"(delta|inputTextDelta)"/.test(text)) return false;
+  const messages = isJson ? splitMessages(sample).map((record) => decode(record)) : text.split("\n");
+  return messages.some((message) => extractDeltas(parseChunk(message)).length > 0);
+}
+
+/** The parts of the responses in consecutive pages, in the order of their first chunks. */
+export class ResponseText {
+  element = h("div", { class: "stack" });
+  #isJson;
+  #textNodes = new Map();
+  #decoder = new TextDecoder();
+  #incompleteLine = "";
+
+  /** @param {boolean} isJson If false, the stream holds server-sent events or one JSON value per line. */
+  constructor(isJson) {
+    this.#isJson = isJson;
+  }
+
+  /** Add the text of the next page. */
+  add(page) {
+    for (const chunk of this.#split(page).map(parseChunk)) {
+      if (START_TYPES.has(chunk.type)) this.#textNodes.clear();
+      for (const { label, id, text } of extractDeltas(chunk)) this.#findPart(label, id).appendData(...renderText(text));
+    }
+  }
+
+  #split(page) {
+    if (this.#isJson) return splitMessages(page).map((record) => decode(record));
+    const lines = (this.#incompleteLine + this.#decoder.decode(page.bytes, { stream: true })).split("\n");
+    this.#incompleteLine = lines.pop();
+    return lines;
+  }
+
+  #findPart(label, id) {
+    const key = JSON.stringify([label, id]);
+    if (!this.#textNodes.has(key)) {
+      this.#textNodes.set(key, new Text());
+      this.element.append(h("div", h("small", { class: "muted" }, label), h("p", this.#textNodes.get(key))));
+      if (this.element.childElementCount > MAX_PARTS) this.element.firstChild.remove();
+    }
+    return this.#textNodes.get(key);
+  }
+}
+
+function parseChunk(message) {
+  const json = message.replace(/^data:/, "").trimStart();
+  try {
+    return json.startsWith("{") ? JSON.parse(json) : {};
+  } catch {
+    return {};
+  }
+}
+
+function extractDeltas(chunk) {
+  return [...listCandidates(chunk)].filter(({ label, text }) => label && text && typeof text === "string");
+}
+
+/** Yield each field of an untrusted chunk that may hold text, with the label and the ID of its part. */
+function* listCandidates(chunk) {
+  const { type, delta } = chunk;
+  if (type === "content_block_delta") {
+    yield { label: "Text", id: chunk.index, text: delta?.text };
+    yield { label: "Reasoning", id: chunk.index, text: delta?.thinking };
+    yield { label: "Tool input", id: chunk.index, text: delta?.partial_json };
+  } else if (typeof type === "string") {
+    const label = LABELS_BY_TYPE.find(([pattern]) => pattern.test(type))?.[1];
+    const id = chunk.toolCallId ?? chunk.messageId ?? chunk.item_id ?? chunk.id;
+    yield { label, id, text: delta ?? chunk.inputTextDelta };
+  }
+  for (const choice of toArray(chunk.choices)) {
+    const id = [chunk.id, choice.index];
+    yield { label: "Reasoning", id, text: choice.delta?.reasoning_content ?? choice.delta?.reasoning };
+    yield { label: "Text", id, text: choice.delta?.content };
+    for (const call of toArray(choice.delta?.tool_calls)) {
+      yield { label: "Tool input", id: [id, call.index], text: call.function?.arguments };
+    }
+  }
+}
+
+function toArray(value) {
+  return Array.isArray(value) ? value.filter(Boolean) : [];
+}
