@@ -2,7 +2,6 @@
 site_name: durable-streams-cluster
 site_description: A Raft-replicated Durable Streams server, with an HTTP gateway and a client SDK.
 site_dir: build/site
-watch: [client, tools/docs]
 
 # `make docs` builds in strict mode, where every warning is an error.
 validation:
@@ -34,28 +33,6 @@ theme:
 extra_css: [assets/site.css]
 hooks: [tools/docs/mermaid.py]
 
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [client, cluster]
-          options:
-            extensions: [tools/docs/docstrings.py]
-            docstring_section_style: list
-            filters: public
-            members_order: source
-            merge_init_into_class: true
-            scoped_crossrefs: true
-            separate_signature: true
-            show_root_full_path: false
-            show_root_toc_entry: false
-            show_signature_annotations: true
-            show_source: false
-            show_symbol_type_heading: true
-            signature_crossrefs: true
-            line_length: 88
-
 markdown_extensions:
   - tables
   - toc:
@@ -80,6 +57,7 @@ nav:
   - Guides:
       - guides/console.md
       - guides/cli.md
+      - guides/migrating.md
       - guides/python-sdk.md
       - guides/browsers.md
       - guides/embedding.md

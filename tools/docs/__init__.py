@@ -2,5 +2,4 @@
 
 - ``reference``: generates the reference pages from the code (``make docs-reference``).
 - ``mermaid``: a MkDocs hook that serves Mermaid from the site itself.
-- ``docstrings``: a Griffe extension that converts the reStructuredText in docstrings to Markdown.
 """

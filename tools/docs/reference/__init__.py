@@ -7,8 +7,9 @@ Generation fails if the code has an item without a description, or if it cannot 
 
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 
-from tools.docs.reference import cli, errors, grpc, http_operations, metrics, settings
+from tools.docs.reference import cli, errors, grpc, http_operations, metrics, sdk, settings
 from tools.docs.reference.source import ROOT, GenerationError
 
 DIRECTORY = ROOT / "docs" / "reference"
@@ -19,6 +20,7 @@ PAGES: Mapping[str, Callable[[], Mapping[str, str]]] = {
     "http-operations.md": http_operations.blocks,
     "metrics.md": metrics.blocks,
     "settings.md": settings.blocks,
+    **{f"sdk/{page}.md": partial(sdk.blocks, page) for page in sdk.PAGES},
 }
 """The function that returns a page's generated blocks by name, for each page."""
 
