@@ -1,4 +1,8 @@
-"""Backward compatibility tests: every build must open the stored data directory of each feature level.
+"""Upgrade tests: every build must serve, append to and restore the data that each earlier release wrote.
 
-``python -m tests.compat`` generates the fixture for the current level. Never regenerate a fixture once it is merged.
+``fixtures/VERSION`` has a data directory with two shards, its bucket, a backup, and the responses of the release that
+wrote them. Never change the fixture of a published release. Its keys, including those that the node generated for
+webhooks and for the bucket, protect nothing but this test data.
+
+- ``__main__``: the generator. ``content``: the data that it writes. ``deployment``: code shared with the tests.
 """

@@ -1,191 +1,171 @@
-"""The content of the fixtures. ``build`` writes it once, and every later build must describe it identically."""
+"""The content of a new fixture. A feature that stores a new kind of data must add an example here."""
 
 import asyncio
-import contextlib
-import json
-import secrets
-from collections.abc import AsyncIterator, Iterable
-from pathlib import Path
+import random
+import sys
 
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo
-from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.limits import MIB
-from durable_streams_cluster.driver.driver import Driver
-from durable_streams_cluster.replica.cluster_time import Now
-from durable_streams_cluster.service.local import LocalStreamService
-from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.streams.commands import (
-    Append,
-    Compact,
-    CompactedRecord,
-    Create,
-    Delete,
-    Fork,
-    LeaseHolder,
-    LeaseTerms,
-    Producer,
-    RenewLease,
-    ReplaceMetadata,
-    Trim,
+import httpx
+import psycopg
+from pycrdt import Text
+
+from durable_streams_client import Client, WriterLease
+from durable_streams_client.state.events import build_change
+from durable_streams_client.testing.postgres import running_postgres
+from durable_streams_client.yjs import YjsDocument
+from durable_streams_cluster.storage.rocksdb.blobs import MIN_BLOB_BYTES
+from durable_streams_proto.slots import SlotMap
+from tests.compat.deployment import (
+    ADMIN_TOKEN,
+    JSON,
+    LIMITED_TOKEN,
+    TEXT,
+    FixtureNode,
+    producer_headers,
+    request_through_proxy,
 )
-from durable_streams_cluster.streams.outcomes import Created
-from tests.cluster.replica.harness import make_single_replica
-from tests.support.virtual_time_node import new_driver, start_driver
+from tests.support.fake_llm import running_llm
+from tests.support.server_process import LOOPBACK, Process, clean_environment, wait_until
 
-TEXT = "text/plain"
-JSON = "application/json"
-PATHS = (
-    "batched",
-    "trimmed",
-    "owned",
-    "text",
-    "json",
-    "closed",
-    "produced",
-    "ttl",
-    "expires-at",
-    "fork",
-    "fork/of/fork",
-    "empty",
-    "soft-deleted",
-    "soft-deleted-fork",
-    "recreated",
-    "deleted",
-    "compacted",
-    "gapped",
-    "gapped-fork",
-    "leased",
-)
+DELETED_PATHS = ("deleted", "soft-deleted")
+POSTGRES_CONFIG = 'stream = "app/db"\n[[tables]]\nname = "public.todos"\nstream = "org/{org}/db"\n'
 
 
-@contextlib.asynccontextmanager
-async def serve_directory(directory: Path) -> AsyncIterator[tuple[LocalStreamService, Driver]]:
-    """Serve a data directory in this process, and yield its stream service and driver."""
-    kv = RocksKv.open(directory, memory_budget=64 * MIB)
-    clock = SystemClock()
+async def write_history(node: FixtureNode, path: str, metric: str) -> None:
+    """Write a stream, and wait until ``metric`` shows that the node has packed or uploaded it."""
+    rng = random.Random(path)
+    async with Client(node.target, token=ADMIN_TOKEN) as client:  # Over gRPC, concurrent appends share a record.
+        stream = client.stream(path, content_type=JSON)
+        await stream.create()
+        for _ in range(40):
+            await asyncio.gather(*(stream.append(rng.randbytes(50).hex()) for _ in range(4)))
 
-    def fatal(error: BaseException) -> None:
-        raise error
+        def has_moved() -> bool:
+            lines = httpx.get(f"{node.ops_url}/metrics").text.splitlines()
+            return any(float(line.split()[-1]) for line in lines if line.startswith(f"durable_streams_{metric}"))
 
-    # Random, as in a real node: writes that reuse the run ID stored in a fixture would be dropped as duplicates.
-    replica = make_single_replica(kv, Now(clock.monotonic_ms(), clock.wall_ms()), run_id=secrets.randbits(63))
-    driver = new_driver(replica, kv, clock, on_fatal=fatal)
-    try:
-        yield await start_driver(driver), driver
-        await driver.drain()
-    finally:
-        driver.close()
-        kv.close()
+        wait_until(has_moved, f"{metric} is still 0")
+        if "bucket" not in node.settings:
+            await stream.replace_metadata({"compact-state": True})  # Keeps the blocks out of a later bucket.
 
 
-def create(path: str, content_type: str | None = TEXT, body: bytes = b"", **fields: object) -> Create:
-    """Return the command for a PUT request."""
-    options = {"ttl_s": None, "expires_at_ms": None, "closed": False, "fork": None, **fields}
-    return Create(path, content_type, body=body, **options)  # type: ignore[arg-type]
-
-
-def append(path: str, body: bytes, content_type: str = TEXT, producer: Producer | None = None) -> Append:
-    """Return the command for a POST request."""
-    return Append(path, content_type, body, False, b"seq-1" if path == "text" else None, producer)
-
-
-async def build(directory: Path) -> None:
-    """Write at least one example of every kind of stored value."""
-    async with serve_directory(directory) as (streams, driver):
-        await streams.submit(create("text", body=b"first"))
-        await streams.submit(append("text", b"second"))
-        await streams.submit(create("json", JSON, b'{"n":1},{"n":2}'))
-        await streams.submit(append("json", b'{"n":3}', JSON))
-        await streams.submit(create("closed", body=b"final", closed=True))
-        await streams.submit(create("produced"))
+async def write_streams(node: FixtureNode) -> None:
+    """Write streams in every state, a producer, a quota's usage and a revocation."""
+    async with node.client() as client:
+        for path in ("text", "produced", "recreated", "trimmed", *DELETED_PATHS):
+            await client.stream(path).create(content_type=TEXT, body="first;", metadata={"title": "initial"})
+        await client.stream("text").append("second;", stream_seq="5")
+        await client.stream("text").replace_metadata({"title": "replaced"})
+        await client.stream("empty").create()
+        await client.stream("closed").create(body=bytes(range(256)), closed=True)
+        await client.stream("ttl").create(ttl_s=86_400)
+        await client.stream("expires-at").create(expires_at_ms=32_503_680_000_000)
+        await client.stream("lease/expired").create(content_type=TEXT, lease=WriterLease(1, "died"))
+        await client.stream("lease/long").create(content_type=TEXT, lease=WriterLease(3600, "died"))
+        for path in ("soft-deleted", "trimmed", "cold", "packed"):
+            await _fork_across_shards(client, path)
+        trimmed = client.stream("trimmed")
+        await trimmed.trim(before=(await trimmed.append("freed;")).next_offset)
+        await trimmed.append("kept;")
+        for path in ("recreated", *DELETED_PATHS):
+            await client.stream(path).delete()
+        await client.stream("recreated").create(content_type=TEXT, body="again;")
+        await client.revoke_tokens("revoked")
+    with node.http() as http, node.http(LIMITED_TOKEN) as limited:
         for seq in range(70):
-            await streams.submit(append("produced", b"%d;" % seq, producer=Producer("p", 3, seq)))
-        await streams.submit(create("ttl", ttl_s=300_000_000))
-        await streams.submit(create("expires-at", expires_at_ms=32_503_680_000_000))
-        await streams.submit(create("fork", None, fork=Fork("json", None, 0)))
-        await streams.submit(append("fork", b'{"n":4}', JSON))
-        await streams.submit(create("fork/of/fork", None, fork=Fork("fork", None, 0)))
-        await streams.submit(create("empty", None))
-        await streams.submit(create("soft-deleted", body=b"kept for its fork"))
-        await streams.submit(create("soft-deleted-fork", None, fork=Fork("soft-deleted", None, 0)))
-        await streams.submit(Delete("soft-deleted"))
-        await streams.submit(create("recreated", body=b"first stream"))
-        await streams.submit(Delete("recreated"))
-        await streams.submit(create("recreated", body=b"second stream"))
-        await streams.submit(create("deleted", body=b"x"))
-        await streams.submit(Delete("deleted"))
-        await streams.submit(create("batched", JSON))
-        # Concurrent appends share one record.
-        await asyncio.gather(*(streams.submit(append("batched", b"%d" % n, JSON)) for n in range(20)))
-        await streams.submit(create("trimmed"))
-        for body in (b"trimmed", b"kept"):
-            await streams.submit(append("trimmed", body))
-        ref = streams.expiry.lookup_local("trimmed")
-        assert isinstance(ref, tuple)
-        await driver.group.propose(Trim("trimmed", ref[0].id, len(b"trimmed")), 0)
-        await streams.submit(create("compacted", JSON))
-        for number in range(4):
-            await streams.submit(append("compacted", b"%d" % number, JSON))
-        ref = streams.expiry.lookup_local("compacted")
-        assert isinstance(ref, tuple)
-        await driver.group.propose(Compact("compacted", ref[0].id, 0, (CompactedRecord(2, b"1"),), upto=3), 0)
-        await streams.submit(create("gapped", body=b"inherited, "))
-        await streams.submit(create("gapped-fork", None, fork=Fork("gapped", None, 0)))
-        for body in (b"freed, ", b"kept"):
-            await streams.submit(append("gapped", body))
-        ref = streams.expiry.lookup_local("gapped")
-        assert isinstance(ref, tuple)
-        await driver.group.propose(Trim("gapped", ref[0].id, len(b"inherited, freed, ")), 0)
-        await streams.submit(create("owned", body=b"counted", owner="ann", user_metadata='{"n":1}'))
-        await streams.submit(ReplaceMetadata("owned", '{"title":"replaced"}'))
-        await streams.submit(create("leased", owner="ann", lease=LeaseTerms(60_000, b"stream ended")))
-        for producer_id in ("holding", "released"):
-            await streams.submit(RenewLease("leased", LeaseHolder(producer_id, 1), 30_000, b"run ended", TEXT))
-        await streams.submit(Append("leased", TEXT, b"x", False, None, Producer("released", 1, 0), release_lease=True))
+            http.post("/v1/stream/produced", headers=producer_headers("p", seq), content=b"x").raise_for_status()
+        limited.put("/v1/stream/quota/-/first", content=b"counted").raise_for_status()
+        wait_until(lambda: "stream-closed" in http.head("/v1/stream/lease/expired").headers, "the lease did not expire")
 
 
-async def describe(directory: Path, paths: Iterable[str] = PATHS) -> str:
-    """Return everything that a client can observe of these streams, as JSON lines."""
-    lines = []
-    async with serve_directory(directory) as (streams, driver):
-        view = driver.group.view
-        for path in paths:
-            meta = await streams.head(path)
-            if not isinstance(meta, StreamInfo):
-                lines.append({"path": path, "outcome": type(meta).__name__})
-                continue
-            page = await streams.read(path, OffsetSentinel.START)
-            local = streams.expiry.lookup_local(path)
-            assert isinstance(page, Page)
-            assert isinstance(local, tuple)
-            lines.append(
-                {
-                    "path": path,
-                    "type": meta.content_type,
-                    "tail": str(meta.next_offset),
-                    "closed": meta.closed,
-                    "ttl_s": meta.ttl_s,
-                    "expires_at_ms": meta.expires_at_ms,
-                    "forks": local[1].forks,
-                    "metadata": meta.user_metadata,
-                    "leases": [
-                        [lease.producer_id, lease.duration_ms, view.final_message(local[0], lease.producer_id).decode()]
-                        for lease in local[1].leases
-                    ],
-                    "stream": page.stream_id.rpartition("-")[0],  # The slot and the stream ID.
-                    "bodies": [body.decode() for body in page.bodies],
-                }
+async def _fork_across_shards(client: Client, path: str) -> str:
+    """Fork a stream to a path that belongs to the other one of two shards, and return that path."""
+    slots = SlotMap.even(2)
+    candidates = (f"{path}-fork-{number}" for number in range(100))
+    fork_path = next(other for other in candidates if slots.shard_of(other) != slots.shard_of(path))
+    fork = await client.stream(path).fork(fork_path)
+    await fork.append("forked;")
+    return fork_path
+
+
+async def write_subscriptions(node: FixtureNode) -> None:
+    """Write a webhook, a subscription with acknowledged and pending data, and one that a worker has claimed."""
+    async with node.client() as client:
+        await client.subscription("hook").create("hooks/*", webhook=f"http://{LOOPBACK}:1/hook")
+        for name in ("jobs", "claimed"):
+            await client.subscription(name).create("jobs/*", lease_s=600)
+        job = client.stream("jobs/1", content_type=JSON)
+        offset = (await job.create(body="done")).next_offset
+        await job.append("pending")
+        await (await client.subscription("jobs").claim("worker")).ack({job.path: offset}, done=True)
+        await client.subscription("claimed").claim("worker")
+
+
+async def write_compacted_data(node: FixtureNode) -> None:
+    """Write a Durable State stream and a Yjs document, and wait until both are compacted."""
+    async with node.client() as client, YjsDocument(f"{node.url}/v1/yjs/app", "doc", token=ADMIN_TOKEN) as document:
+        state = client.stream("state", content_type=JSON)
+        await state.create()
+        for value in ("superseded", "current"):
+            result = await state.append(build_change("upsert", "user", "ann", {"name": value}))
+        await state.replace_metadata({"compact-state": result.next_offset})
+        await document.create()
+        for letter in "ab":
+            async with document.edit() as doc:
+                doc.get("text", type=Text).insert(0, letter * 600)
+    with node.http() as http:
+        wait_until(lambda: "superseded" not in http.get("/v1/stream/state").text, "the state was not compacted")
+        wait_until(
+            lambda: "snapshot" in http.get("/v1/yjs/app/docs/doc?offset=snapshot").headers["location"],
+            "the document was not compacted",
+        )
+
+
+def sync_postgres(node: FixtureNode) -> None:
+    """Run a connector until it has copied one row and replicated another."""
+    config = node.folder / "postgres.toml"
+    config.write_text(POSTGRES_CONFIG)
+    with running_postgres() as postgres, psycopg.connect(postgres.dsn(), autocommit=True) as sql, node.http() as http:
+        sql.execute("CREATE TABLE todos (id text PRIMARY KEY, org text NOT NULL)")
+        sql.execute("INSERT INTO todos VALUES ('copied', 'acme')")
+        command = [sys.executable, "-m", "durable_streams_client.cli", "postgres", "sync", "--config", str(config)]
+        command += ["--target", node.target, "--token", ADMIN_TOKEN]
+        env = clean_environment() | {"DURABLE_STREAMS_POSTGRES_DSN": postgres.dsn()}
+        connector = Process(command, env, node.folder, node.folder / "connector.log")
+
+        def wait_for(path: str, text: str) -> None:
+            wait_until(lambda: text in http.get(f"/v1/stream/{path}").text, lambda: connector.stderr)
+
+        try:
+            wait_for("app/db/-/sync", '"needs_snapshot":false')
+            sql.execute("INSERT INTO todos VALUES ('replicated', 'acme')")
+            wait_for("org/acme/db", "replicated")
+        finally:
+            connector.terminate()
+
+
+async def record_response(node: FixtureNode) -> tuple[str, str]:
+    """Record a response with the proxy. Return the upstream URL and the location of the recording."""
+    async with running_llm() as upstream:
+        upstream_url = f"{upstream.url}/3"
+        location = await asyncio.to_thread(request_through_proxy, node, upstream_url)
+        with node.http() as http:
+            await asyncio.to_thread(
+                wait_until, lambda: "stream-closed" in http.get(f"{location}&offset=-1").headers, "still recording"
             )
-        duplicate = await streams.submit(append("produced", b"69;", producer=Producer("p", 3, 69)))
-        lines.append({"duplicate": repr(duplicate)})
-        repeated_create = await streams.submit(create("fork", None, fork=Fork("json", None, 0)))
-        assert isinstance(repeated_create, Created)
-        lines.append({"existed": repeated_create.existed})
-        if usages := view.list_usage("", 10):
-            lines.append({"usage": [[owner, usage.streams, usage.stored_bytes] for owner, usage in usages]})
-    return "".join(json.dumps(line) + "\n" for line in lines)
+    return upstream_url, location
 
 
-def describe_sync(directory: Path, paths: Iterable[str] = PATHS) -> str:
-    """Run ``describe`` from synchronous code."""
-    return asyncio.run(describe(directory, paths))
+async def write_after_split(node: FixtureNode) -> list[str]:
+    """Write new forks and running writer leases, and return the paths of the streams that only clients change."""
+    async with node.client() as client:
+        await client.stream("cold").append("after the split")
+        await client.stream("large").create(body=b"x" * MIN_BLOB_BYTES)
+        await _fork_across_shards(client, await _fork_across_shards(client, "text"))
+        await client.stream("lease/producer").create(content_type=TEXT)
+        with node.http() as http:
+            headers = {"content-type": TEXT, "producer-id": "p", "producer-epoch": "1"}
+            headers |= {"stream-lease": "acquire", "stream-lease-duration": "5"}
+            http.patch("/v1/stream/lease/producer", headers=headers, content=b"died").raise_for_status()
+        await client.stream("lease/stream").create(content_type=TEXT, lease=WriterLease(5, "died"))
+        changing = ("wakes/", "lease/producer", "lease/stream")
+        return [stream.path async for stream in client.list() if not stream.path.startswith(changing)]

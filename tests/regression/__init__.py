@@ -166,7 +166,7 @@ The entire state was rewritten for each appended token.
 Clients were redirected to the leader. Nodes did not authenticate their peers.
     No test in this package; see tests/cluster/replica for forwarding and tests/cluster/transport for peer connections.
 There was no upgrade path between storage formats.
-    tests/compat/test_formats.py::test_fixture_content_is_unchanged
+    tests/compat/test_upgrade.py::test_serves_and_extends_fixture
 Stream creation slowed down at a thousand streams. A fixed batching delay slowed down single writers.
     test_cost.py::test_writes_to_many_streams_share_fsyncs
     test_cost.py::test_idle_node_acknowledges_after_one_fsync_without_delay

@@ -12,30 +12,47 @@ import pytest
 from durable_streams_cluster.admin import checkpoint as module
 from durable_streams_cluster.admin.checkpoint import CheckpointService
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.ids import NodeId
+from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.storage.kv import ColumnFamily, WriteBatch
 from durable_streams_cluster.storage.object_store import ObjectStoreBucket
+from durable_streams_cluster.storage.rocksdb.store import RocksKv
+from durable_streams_cluster.streams.commands import Append, Create
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_proto.v1.admin_pb2 import CheckpointRequest, CheckpointResponse
-from tests.compat.content import append, create, serve_directory
+from tests.cluster.replica.harness import make_single_replica
+from tests.support.virtual_time_node import new_driver, start_driver
 
 STORED_IDENTITY = StoredIdentity(NodeId("n1"), 7, "c-1", bootstrapped=True)
+APPEND = Append("s", "text/plain", b"y", False, None, None)
 
 
 @asynccontextmanager
 async def checkpoint_service(
     directory: Path, bucket: Bucket | None = None
 ) -> AsyncIterator[tuple[CheckpointService, LocalStreamService]]:
-    async with serve_directory(directory) as (streams, driver):
+    def fatal(error: BaseException) -> None:
+        raise error
+
+    kv, clock = RocksKv.open(directory, memory_budget=64 * MIB), SystemClock()
+    driver = new_driver(make_single_replica(kv, Now(clock.monotonic_ms(), clock.wall_ms())), kv, clock, on_fatal=fatal)
+    try:
+        streams = await start_driver(driver)
         IdentityFile(directory).write(STORED_IDENTITY)
-        await streams.submit(create("s", body=b"x" * 100_000))
-        yield CheckpointService(directory, driver._ready_loop._kv, driver, STORED_IDENTITY, bucket), streams  # type: ignore[arg-type]
+        await streams.submit(Create("s", "text/plain", None, None, False, b"x" * 100_000, None))
+        yield CheckpointService(directory, kv, driver, STORED_IDENTITY, bucket), streams
+        await driver.drain()
+    finally:
+        driver.close()
+        kv.close()
 
 
 class FakeClient:
@@ -59,7 +76,7 @@ async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path
         first = FakeClient()
         serve_task = asyncio.create_task(checkpoints.serve(first.read, first.send))
         while not first.responses:
-            assert isinstance(await streams.submit(append("s", b"y")), Appended)
+            assert isinstance(await streams.submit(APPEND), Appended)
         with pytest.raises(Overloaded, match="already in progress"):
             await checkpoints.serve(first.read, first.send)
         assert (tmp_path / "checkpoint" / "db" / "CURRENT").exists()
@@ -106,7 +123,7 @@ async def test_node_keeps_serving_after_failed_checkpoint(tmp_path: Path) -> Non
         client = FakeClient()
         with pytest.raises(Unavailable, match="cannot create checkpoint"):
             await checkpoints.serve(client.read, client.send)
-        assert isinstance(await streams.submit(append("s", b"y")), Appended)
+        assert isinstance(await streams.submit(APPEND), Appended)
 
 
 async def test_removes_leftover_checkpoint_at_startup(tmp_path: Path) -> None:

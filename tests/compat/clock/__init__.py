@@ -1,0 +1,1 @@
+"""A directory for the PYTHONPATH of a node, from which Python imports ``sitecustomize`` at startup."""
