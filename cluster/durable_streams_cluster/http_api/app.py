@@ -1,7 +1,6 @@
 """The ASGI application: admits the requests of every API, and serves the stream routes from ``StreamService``."""
 
 import asyncio
-import logging
 import types
 from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from functools import partial
@@ -60,8 +59,6 @@ from durable_streams_cluster.streams import user_metadata
 from durable_streams_cluster.streams.commands import Delete, Fork
 from durable_streams_cluster.streams.outcomes import ConfigMismatch, Created
 from durable_streams_cluster.telemetry.metrics import Metrics
-
-log = logging.getLogger(__name__)
 
 METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
 """The methods of streams. They include those of the extension APIs, so one preflight response covers all routes."""

@@ -97,11 +97,6 @@ class HttpServer:
         return len(self.state.connections)
 
     @property
-    def requests(self) -> int:
-        """The number of responses completed since the start."""
-        return self.state.total_requests
-
-    @property
     def rejected(self) -> "Counter[str]":
         """Connections closed by a limit, by reason; see :func:`connection_collector`."""
         return self.state.rejected

@@ -9,7 +9,6 @@ Log records carry their details in a ``fields`` attribute, which the standard fo
 """
 
 import asyncio
-import logging
 import os
 from collections.abc import Mapping
 from types import TracebackType
@@ -34,8 +33,6 @@ from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.telemetry.tracing import create_span_factory
-
-log = logging.getLogger(__name__)
 
 SUPPORTED_SETTINGS = (
     *("node", "auth-file", "allow-unauthenticated", "cors-origins", "console", "traces"),

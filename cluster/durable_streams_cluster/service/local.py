@@ -155,7 +155,6 @@ class LocalStreamService:
     ) -> None:
         """Create the service. ``authenticator`` supplies per-owner quotas; it is None if authentication is disabled."""
         self._group = group
-        self._shards = shards
         self._limits = limits
         self._policies = policies
         self.cold = ColdReader(group, bucket, limits.memory_budget // COLD_BUDGET_DIVISOR)

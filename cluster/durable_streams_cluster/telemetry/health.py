@@ -25,10 +25,10 @@ _SECURITY_HEADERS = [
 
 
 class HealthApp:
-    """ASGI application for probes and scrapes. ``ready`` and ``live`` map check names to checks."""
+    """ASGI application for probes and scrapes. ``ready`` holds the readiness checks, by name."""
 
-    def __init__(self, ready: Mapping[str, Check], metrics: Metrics, live: Mapping[str, Check] | None = None) -> None:
-        self._checks = {"/readyz": ready, "/livez": live or {}}
+    def __init__(self, ready: Mapping[str, Check], metrics: Metrics) -> None:
+        self._checks: dict[str, Mapping[str, Check]] = {"/readyz": ready, "/livez": {}}
         self._metrics = metrics
         metrics.register(self._collect_metrics)
 

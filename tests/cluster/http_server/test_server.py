@@ -23,7 +23,7 @@ async def test_serves_sequential_requests_on_one_connection() -> None:
             assert headers["date"] == "Tue, 14 Nov 2023 22:13:20 GMT"
             assert "server" not in headers
             assert "connection" not in headers
-        assert world.server.requests == 3
+        assert world.server.state.total_requests == 3
 
 
 async def test_accepts_chunked_and_large_bodies() -> None:

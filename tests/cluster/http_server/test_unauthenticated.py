@@ -146,7 +146,7 @@ async def test_unauthenticated_requests_are_rate_limited_and_authenticated_ones_
         (await world.connect()).send(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n" * 30)
         client = await world.connect()
         assert [await authenticated_append(client, 20 * KIB) for _ in range(30)] == [204] * 30
-        assert world.server.requests < 60
+        assert world.server.state.total_requests < 60
 
 
 async def test_half_closed_unauthenticated_client_gets_its_response() -> None:

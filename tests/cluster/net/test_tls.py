@@ -84,7 +84,7 @@ async def test_requires_trusted_client_certificate(tmp_path: Path) -> None:
         for context in (client_context(ca), untrusted, None):
             with pytest.raises((ssl.SSLError, OSError, asyncio.IncompleteReadError)):
                 await get(server, context)
-        assert server.requests == 1
+        assert server.state.total_requests == 1
 
 
 async def test_aborts_oldest_handshake_at_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,8 +25,8 @@ def request(app: HealthApp, path: str, method: str = "GET") -> tuple[int, dict[s
     return start["status"], headers, body["body"].decode()
 
 
-def app(live: dict[str, Check] | None = None, **ready: Check) -> HealthApp:
-    return HealthApp(ready, Metrics(), live)
+def app(**ready: Check) -> HealthApp:
+    return HealthApp(ready, Metrics())
 
 
 def passing_check() -> tuple[bool, str]:
@@ -65,7 +65,6 @@ def test_raising_check_counts_as_failed() -> None:
 
 def test_liveness_is_independent_of_readiness() -> None:
     assert request(app(raft=failing_check), "/livez")[::2] == (200, "ok\n")
-    assert request(app({"loop": failing_check}, raft=passing_check), "/livez")[0] == 503
 
 
 def test_checks_run_on_every_probe() -> None:

@@ -182,7 +182,7 @@ def decode(body: bytes) -> list[Change]:
 
 
 def snapshot_records(
-    definition: Definition, lease: SubscriptionLease, links: Mapping[str, SubscriptionLink | None], write_id: str = ""
+    definition: Definition, lease: SubscriptionLease, links: Mapping[str, SubscriptionLink | None]
 ) -> Iterator[Change]:
     """Yield the complete state of a subscription as records of bounded size.
 
@@ -192,7 +192,7 @@ def snapshot_records(
     for start in range(0, max(len(paths), 1), MAX_LINKS_PER_RECORD):
         batch = {path: links[path] for path in paths[start : start + MAX_LINKS_PER_RECORD]}
         is_last = start + MAX_LINKS_PER_RECORD >= len(paths)
-        yield Change(start == 0, definition if is_last else None, lease if is_last else None, batch, write_id)
+        yield Change(start == 0, definition if is_last else None, lease if is_last else None, batch)
 
 
 class Subscription:

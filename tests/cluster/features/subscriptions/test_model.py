@@ -66,9 +66,8 @@ def test_snapshot_can_replace_log_prefix(changes: list[Change], data: st.DataObj
 
 def test_large_snapshot_is_split_with_definition_last() -> None:
     links = {f"a/{number}": SubscriptionLink(number, 0) for number in range(5_000)}
-    changes = list(snapshot_records(DEFINITION, SubscriptionLease(3), links, write_id="me"))
+    changes = list(snapshot_records(DEFINITION, SubscriptionLease(3), links))
     assert len(changes) == 3
-    assert all(change.write_id == "me" for change in changes)
     assert replay(changes[:2]).definition is None
     assert state(changes) == (DEFINITION, SubscriptionLease(3), links)
     assert state([Change(links={"old": SubscriptionLink(1, 1)}), *changes]) == (DEFINITION, SubscriptionLease(3), links)
