@@ -264,12 +264,6 @@ bench-scale: node $(VENV)/.bench ## Scale to a million streams, 11,000 readers, 
 	@$(REQUIRE) wrk=wrk
 	$(BIN)/python -m benchmarks.scale $(ARGS)
 
-bench-catch-up: dev ## Measure a follower that catches up on 2 GB during 1,000 appends/s (ARGS="--megabytes 100")
-	$(BIN)/python -m benchmarks.scenarios.follower_catch_up $(ARGS)
-
-bench-backup: dev ## Measure a 20 GB backup during 1,000 appends/s (ARGS="--megabytes 500")
-	$(BIN)/python -m benchmarks.scenarios.backup $(ARGS)
-
 bench-postgres: dev ## Measure Postgres Sync: snapshot, throughput, latency and memory; ARGS="--scenario tenants" for 10,000 tenants
 	@$(REQUIRE) $(POSTGRES)
 	$(BIN)/python -m benchmarks.scenarios.postgres $(ARGS)
