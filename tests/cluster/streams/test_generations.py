@@ -12,7 +12,8 @@ MAX_RECOVERABLE_FLOOR = MAX_OFFSET_PART - 3 * MAX_LOST_GENERATIONS
 
 def test_new_floor_is_above_all_lost_generations() -> None:
     state = skip_lost_generations(GroupState(7, 41), 0)
-    assert state == GroupState(7, 42 + MAX_LOST_GENERATIONS, 42 + MAX_LOST_GENERATIONS)
+    floor = 42 + MAX_LOST_GENERATIONS
+    assert state == GroupState(7, floor, floor, fencing_floor=floor)
     assert (
         skip_lost_generations(state, 3).highest_lost_generation
         == state.highest_lost_generation + MAX_LOST_GENERATIONS + 4

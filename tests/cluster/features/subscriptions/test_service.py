@@ -232,13 +232,13 @@ async def test_generations_are_not_reused_after_restore(monkeypatch: pytest.Monk
         await node.write("a/1", 1)
         grant = await node.claim()
         view = node.world.driver.replica.store.committed
-        state = replace(view.group_state(), highest_lost_generation=10**12)
+        state = replace(view.group_state(), fencing_floor=10**12)
         monkeypatch.setattr(type(view), "group_state", lambda _: state)
         node.index._schedule_rebuild()
         await node.index.catch_up("sub")
         assert (await node.ack(grant, done=False))[1]["error"]["code"] == "FENCED"
         await asyncio.sleep(60)
-        assert (await node.claim())["generation"] > state.highest_lost_generation
+        assert (await node.claim())["generation"] > state.fencing_floor
 
 
 async def test_rejects_ack_for_deleted_subscription() -> None:
