@@ -1,5 +1,6 @@
 """Options, fixtures and tier checks shared by all tests. ``tests/README.md`` describes the tiers."""
 
+import functools
 import gc
 import inspect
 import re
@@ -14,14 +15,16 @@ import httpx
 import hypothesis
 import pytest
 
+from durable_streams_client.cli import main as cli_main
 from tests.support.event_loops import on_new_loop
 
 ROOT = Path(__file__).parents[1]
 NIGHTLY_TARGET = re.compile(r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t.*\$\(NIGHTLY\)", re.MULTILINE)
 SERVER_COMMAND = re.compile(r"durable.streams.* (serve|gateway|cluster up)( |$)|tests\.\S+ .*serve( |$)")
+HYPOTHESIS_EXAMPLES_PER_SEED = 5
 
-hypothesis.settings.register_profile("shared-machine", deadline=None, derandomize=True)
-hypothesis.settings.load_profile("shared-machine")
+# The thresholds of a production node. With the defaults, garbage collection takes a tenth of the tests' time.
+gc.set_threshold(10_000, 20, 50)
 # The default timeout of httpx, 5 seconds, is too short for a shared machine that stalls occasionally.
 for _phase in ("connect", "read", "write", "pool"):
     setattr(httpx._config.DEFAULT_TIMEOUT_CONFIG, _phase, 60.0)
@@ -34,8 +37,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--seeds", type=int, default=20, help="run seeded tests with this many seeds (default %(default)s)")
 
 
-def pytest_configure() -> None:
-    """Let child processes receive SIGINT. A shell ignores it for a background job, and children inherit that."""
+def pytest_configure(config: pytest.Config) -> None:
+    max_examples = HYPOTHESIS_EXAMPLES_PER_SEED * config.getoption("--seeds")
+    hypothesis.settings.register_profile("shared-machine", deadline=None, derandomize=True, max_examples=max_examples)
+    hypothesis.settings.load_profile("shared-machine")
+    # Let child processes receive SIGINT. A shell ignores it for a background job, and children inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -48,6 +54,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("seed", seeds, ids=[f"seed={number}" for number in seeds])
 
 
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Mark the tests whose amount of random input depends on ``--seeds``."""
+    if {"seed", "seed_count"}.intersection(item.fixturenames) or hypothesis.is_hypothesis_test(item.obj):
+        item.add_marker("randomized")
+
+
 @pytest.hookimpl(tryfirst=True)  # Before `-m` deselects anything.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Reject a nightly marker whose part no Makefile target selects, because its test would never run."""
@@ -56,12 +68,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for marker in item.iter_markers("nightly"):
             if marker.kwargs.get("part") not in parts:
                 raise pytest.UsageError(f"{item.nodeid}: nightly(part=...) must name one of: {', '.join(parts)}")
-
-
-def pytest_collection_finish() -> None:
-    """Exempt the imported modules and the collected tests from garbage collection, which many tests trigger."""
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -93,6 +99,27 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
         if inspect.iscoroutinefunction(test := getattr(owner, name)):
             patch.setattr(owner, name, on_new_loop(test, *marker.args, **marker.kwargs))
         return (yield)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def freeze_long_lived_objects() -> None:
+    """Exempt imported modules and the caches of earlier tests from garbage collection, which many tests trigger."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def cache_entry_points() -> Iterator[None]:
+    """Scan the installed packages for commands once, instead of in every test that runs the command line."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cli_main, "entry_points", functools.cache(cli_main.entry_points))
+        yield
+
+
+@pytest.fixture
+def seed_count(request: pytest.FixtureRequest) -> int:
+    """Return the value of ``--seeds``, for a test that loops over random inputs itself."""
+    return int(request.config.getoption("--seeds"))
 
 
 @pytest.fixture

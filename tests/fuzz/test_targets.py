@@ -123,6 +123,7 @@ PLANTED_BUGS: list[tuple[str, object, str, object]] = [
     PLANTED_BUGS,
     ids=[f"{name}-{attribute}" for name, _, attribute, _ in PLANTED_BUGS],
 )
+@pytest.mark.slow
 def test_target_detects_planted_bug(
     monkeypatch: pytest.MonkeyPatch, name: str, owner: object, attribute: str, bug: object
 ) -> None:

@@ -100,6 +100,7 @@ def test_partial_copy_of_shards_serves_nothing_and_dials_no_other_shard() -> Non
         pytest.param([3, 1], slice(0, 4), True, id="all shards"),
     ],
 )
+@pytest.mark.slow
 def test_moved_nodes_serve_and_record_their_addresses(member_counts: list[int], moved: slice, is_stated: bool) -> None:
     async def main(world: World) -> None:
         move(world.nodes[moved], is_stated=is_stated)

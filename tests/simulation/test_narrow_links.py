@@ -33,6 +33,7 @@ async def append(node: Node, size: int) -> object:
 
 @pytest.mark.parametrize("size", [900 * KIB, 2 * MIB], ids=["raft-lane", "bulk-lane"])
 @pytest.mark.parametrize("origin", [0, 1], ids=["leader", "follower"])
+@pytest.mark.slow
 def test_slow_append_is_sent_once_and_commits_without_election(origin: int, size: int) -> None:
     assert size / BYTES_PER_S > LIMITS.proposal_timeout_s
 

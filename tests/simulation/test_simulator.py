@@ -96,6 +96,7 @@ def test_detects_read_that_skips_barrier(monkeypatch: pytest.MonkeyPatch) -> Non
     assert finds_violation()
 
 
+@pytest.mark.slow
 def test_detects_commit_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader.quorum, "committed_index", lambda match, voters: max(match.values()))
     assert finds_violation()

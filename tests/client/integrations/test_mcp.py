@@ -25,7 +25,7 @@ from tests.client.integrations.embedded import (
 )
 from tests.support.virtual_time_node import settle
 
-pytestmark = pytest.mark.loop("asyncio", timeout_s=60)
+pytestmark = [pytest.mark.slow, pytest.mark.loop("asyncio", timeout_s=60)]
 
 MODULE = "durable_streams_client.integrations.mcp"
 

@@ -19,7 +19,7 @@ from tests.client.integrations.embedded import (
     lose_response,
 )
 
-pytestmark = pytest.mark.loop("asyncio", timeout_s=60)
+pytestmark = [pytest.mark.slow, pytest.mark.loop("asyncio", timeout_s=60)]
 
 MODULE = "durable_streams_client.integrations.openai_agents"
 

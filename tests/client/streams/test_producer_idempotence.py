@@ -66,9 +66,9 @@ class ServerModel:
         return True
 
 
-@pytest.mark.parametrize("case", range(200))
-async def test_stores_records_once_in_order_or_raises(case: int) -> None:
-    rng, fake = Random(case), FakeTransport()
+@pytest.mark.parametrize("case", range(10))
+async def test_stores_records_once_in_order_or_raises(seed: int, case: int) -> None:
+    rng, fake = Random(10 * seed + case), FakeTransport()
     previous_seq = rng.choice([-1, -1, 0, 3])
     server = ServerModel(fake, rng, 0, previous_seq)
     is_new_id = previous_seq < 0 and rng.random() < 0.5

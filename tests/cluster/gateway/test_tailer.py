@@ -305,6 +305,7 @@ async def test_removing_unknown_reader_has_no_effect() -> None:
 # --- Cache limits.
 
 
+@pytest.mark.slow
 async def test_caches_stay_within_shared_budget() -> None:
     limits = Limits()
     budget_bytes = limits.memory_budget // 8

@@ -313,11 +313,11 @@ class Schedule:
         self.cluster.settle()
 
 
-def test_random_schedules_are_safe_and_recover(request: pytest.FixtureRequest) -> None:
-    single_seed, count = request.config.getoption("--seed"), request.config.getoption("--seeds")
+def test_random_schedules_are_safe_and_recover(request: pytest.FixtureRequest, seed_count: int) -> None:
+    single_seed = request.config.getoption("--seed")
     totals: Counter[str] = Counter()
     worlds: Counter[str] = Counter()
-    for seed in [single_seed] if single_seed is not None else range(count * WORLDS_PER_SEED):
+    for seed in [single_seed] if single_seed is not None else range(seed_count * WORLDS_PER_SEED):
         schedule = Schedule(seed)
         try:
             counters = schedule.run()

@@ -374,10 +374,10 @@ class History:
         self._discard_images()
 
 
-def test_random_minority_rollbacks_are_detected(request: pytest.FixtureRequest) -> None:
-    single_seed, count = request.config.getoption("--seed"), request.config.getoption("--seeds")
+def test_random_minority_rollbacks_are_detected(request: pytest.FixtureRequest, seed_count: int) -> None:
+    single_seed = request.config.getoption("--seed")
     rejected = accepted = 0
-    for seed in [single_seed] if single_seed is not None else range(2 * count):
+    for seed in [single_seed] if single_seed is not None else range(2 * seed_count):
         history = History(seed)
         try:
             history.run()

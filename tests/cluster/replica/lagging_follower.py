@@ -31,8 +31,11 @@ def make_lagging_cluster(appends: int = 100) -> ReplicaCluster:
     cluster.partitioned.add("n3")
     cluster.tick(INACTIVE_TICKS)
     cluster.commit(Delete("old"))
+    batch_size = max(1, appends // 100)  # About 100 log entries, however large the snapshot is.
     for number in range(appends):
-        cluster.commit(append("kept", b"%d" % (number % 10) + BODY))
+        cluster.leader.propose(append("kept", b"%d" % (number % 10) + BODY), object())
+        if number % batch_size == 0:
+            cluster.settle()
     cluster.commit(create("new"))
     cluster.tick(2)
     assert cluster.leader.replica.core.log.first > 10

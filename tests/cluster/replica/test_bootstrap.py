@@ -3,8 +3,6 @@
 from collections.abc import Iterator
 from random import Random
 
-import pytest
-
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import Member
 from durable_streams_cluster.replica.bootstrap import (
@@ -172,11 +170,10 @@ def random_history(random: Random) -> Iterator[dict[NodeId, Node]]:
         yield nodes
 
 
-@pytest.mark.parametrize("block", range(10))
-def test_no_second_cluster_while_majority_of_first_survives(block: int) -> None:
+def test_no_second_cluster_while_majority_of_first_survives(seed_count: int) -> None:
     """Once a majority has bootstrapped, it may acknowledge writes that a second cluster would not have."""
     cluster_count = 0
-    for seed in range(block * 200, block * 200 + 200):
+    for seed in range(100 * seed_count):
         could_acknowledge: list[tuple[Member, ...]] = []
         for nodes in random_history(Random(seed)):
             bootstrapped = [node for node in nodes.values() if node.bootstrapped]

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Self
 
-import pytest
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
@@ -200,9 +199,8 @@ class CacheSimulation:
         assert all(page == snapshot for page, snapshot in self.served)
 
 
-@pytest.mark.parametrize("first", range(0, 2_000, 200))
-def test_cached_pages_match_stream_model(first: int) -> None:
-    for seed in range(first, first + 200):
+def test_cached_pages_match_stream_model(seed_count: int) -> None:
+    for seed in range(100 * seed_count):
         try:
             CacheSimulation(Random(seed)).run()
         except Exception as error:

@@ -124,6 +124,7 @@ async def test_ignores_environment_and_leaves_process_state_unchanged(
     assert process_state() == before
 
 
+@pytest.mark.slow
 def test_package_imports_dependencies_lazily() -> None:
     script = (
         "import sys, durable_streams_cluster as c; light = set(sys.modules); c.EmbeddedNode; "
@@ -133,6 +134,7 @@ def test_package_imports_dependencies_lazily() -> None:
     assert result.stdout == "[] True\n"
 
 
+@pytest.mark.slow
 def test_import_error_names_missing_extra() -> None:
     script = "import sys; sys.modules['rocksdict'] = None; from durable_streams_cluster import EmbeddedNode"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)

@@ -181,7 +181,9 @@ def draw_command(rng: Random, node: ColdNode, path: str, offsets: list[Offset]) 
     return Trim(path, None, offset.position, offset.generation) if action == "trim" else Delete(path)
 
 
-@pytest.mark.parametrize("rng_seed", range(3))
+@pytest.mark.parametrize(
+    "rng_seed", [0, pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow)]
+)
 async def test_service_answers_as_without_a_bucket(monkeypatch: pytest.MonkeyPatch, rng_seed: int) -> None:
     monkeypatch.setattr(blocks, "MAX_BLOCK_APPENDS", 5)
     monkeypatch.setattr(packing, "MIN_PACK_BYTES", 1)

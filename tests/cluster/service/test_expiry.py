@@ -230,6 +230,7 @@ async def test_downtime_does_not_count_toward_ttl() -> None:
     assert await stream_exists(restarted, "s")
 
 
+@pytest.mark.slow
 async def test_single_node_raises_feature_level() -> None:
     """Regression: a single node does not tick, so it kept using the old feature level after an upgrade."""
     world = await start_node()

@@ -16,6 +16,7 @@ from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from tests.support.kv import has_key
 
+MAX_EXAMPLES = settings().max_examples * 3 // 2
 MIB = 1024 * 1024
 LOG, DATA = ColumnFamily.LOG, ColumnFamily.DATA
 Pair = tuple[bytes, bytes]
@@ -325,16 +326,14 @@ def check_steps(kv: Kv, steps: list[Step]) -> None:
 
 
 @given(steps=STEPS)
-@settings(
-    max_examples=150, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture]
-)
+@settings(max_examples=MAX_EXAMPLES, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_random_batches_agree_with_a_dict(kv: Kv, steps: list[Step]) -> None:
     """The store is not reset between examples, so each one starts from the state that the previous one left."""
     check_steps(kv, steps)
 
 
 @given(steps=STEPS)
-@settings(max_examples=150, deadline=None, derandomize=True)
+@settings(max_examples=MAX_EXAMPLES)
 def test_random_batches_match_dict_model_with_small_blocks(steps: list[Step]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(memory_module, "_MAX_BLOCK_KEYS", 3)

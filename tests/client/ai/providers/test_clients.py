@@ -12,6 +12,8 @@ from durable_streams_client.ai import ui_message_chunks
 from tests.client.ai.corpus import STREAMS, ProviderStream
 from tests.client.ai.providers.pages import build_ui_message, collect
 
+pytestmark = pytest.mark.slow  # The clients take several seconds to import.
+
 HELPER_STREAMS = (
     "chat_openai_text",
     "chat_openai_interleaved_tools",

@@ -15,6 +15,7 @@ async def open_map(client: sync.Client) -> StreamMap:
     return entries
 
 
+@pytest.mark.slow
 def test_scans_match_sorted_dictionary(client: sync.Client) -> None:
     async def scenario() -> None:
         rng, model = random.Random(1), {}

@@ -147,11 +147,13 @@ def flipped_copies(content: bytes, count: int, rng: random.Random) -> list[bytes
         ("synced-batch", None),
     ],
 )
-def test_bit_flip_is_rejected_or_harmless(crash_image: Path, pattern: str, harmless: bool | None) -> None:
+def test_bit_flip_is_rejected_or_harmless(
+    crash_image: Path, pattern: str, harmless: bool | None, seed_count: int
+) -> None:
     """``harmless=None`` allows both outcomes, because the bit may be in a comment or in the older record."""
     path = next(crash_image.glob(pattern))
     copy = crash_image.with_name("flipped")
-    flipped = flipped_copies(path.read_bytes(), 40, random.Random(pattern))
+    flipped = flipped_copies(path.read_bytes(), 2 * seed_count, random.Random(pattern))
     for content in (*flipped, b"", path.read_bytes()[:-1]):
         shutil.rmtree(copy, ignore_errors=True)
         shutil.copytree(crash_image, copy)
@@ -171,6 +173,7 @@ def test_bit_flip_is_rejected_or_harmless(crash_image: Path, pattern: str, harml
             store.close()
 
 
+@pytest.mark.slow
 def test_bit_flip_in_sst_file_is_reported_with_file_name(kv: RocksKv, tmp_path: Path) -> None:
     """The error may surface at open, or in ``has_key``, ``get`` or a scan in either direction."""
     write(kv, 50)

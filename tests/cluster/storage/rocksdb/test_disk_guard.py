@@ -87,6 +87,7 @@ def open_with_default_plan(path: Path, stat_disk: StatDisk) -> RocksKv:
 
 
 @pytest.mark.parametrize("free", [GIB, 200 * MIB], ids=["ample space", "below the reserve"])
+@pytest.mark.slow
 def test_ballast_covers_wal_after_every_write_of_a_burst(tmp_path: Path, free: int) -> None:
     kv = open_with_default_plan(tmp_path, FakeDisk(free).stat_disk)
     with pytest.raises(BallastTooSmall):

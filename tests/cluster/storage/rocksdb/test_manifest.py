@@ -79,6 +79,7 @@ def test_truncates_unsynced_hole_before_valid_record(crash_image: Path) -> None:
     kv.close()
 
 
+@pytest.mark.slow
 def test_bit_flip_never_loses_data(crash_image: Path, tmp_path: Path) -> None:
     """Either the open fails, names the file and changes nothing, or all data is recovered without the record."""
     file = find_manifest(crash_image)
@@ -123,6 +124,7 @@ def test_truncates_corrupt_manifest_and_wal_tails_together(crash_image: Path) ->
     kv.close()
 
 
+@pytest.mark.slow
 def test_locates_corrupt_record(kv: RocksKv, tmp_path: Path) -> None:
     """Covers records that end at a block boundary and records that span blocks. A WAL has the MANIFEST's format."""
     for length in (1, 7, 100, 32_000, 32_768, 100_000):

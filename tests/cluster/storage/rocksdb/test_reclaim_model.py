@@ -82,6 +82,7 @@ class CommandGenerator:
 
 
 @pytest.mark.parametrize("rng_seed", range(3))
+@pytest.mark.slow
 def test_reclaimable_ranges_are_never_touched_again(
     kv: RocksKv, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rng_seed: int
 ) -> None:
