@@ -44,6 +44,7 @@ from durable_streams_cluster.streams.outcomes import (
     WouldStoreData,
 )
 from durable_streams_cluster.streams.recovery import is_allowed_while_recovering
+from durable_streams_cluster.streams.view import WRITABLE
 from durable_streams_cluster.streams.write_mode import check_writable
 
 PendingWrite: TypeAlias = tuple[WriteFuture, int]
@@ -117,7 +118,7 @@ class Admission:
             rule = f"needs a log entry of {encoded_bytes} bytes, but the limit is {MAX_COMMAND_BYTES} bytes"
             raise BadRequest("body", rule, TOO_LARGE)
         state = self._replica.store.committed.applied.group
-        if state.is_read_only and (rejection := check_writable(state, command)):
+        if state.write_mode is not WRITABLE and (rejection := check_writable(state, command)):
             raise refusal_to_error(rejection)
         if state.is_recovering and not is_allowed_while_recovering(command):
             raise Unavailable(_RECOVERING)

@@ -57,6 +57,7 @@ from durable_streams_cluster.storage.kv import KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
 from durable_streams_cluster.streams.commands import Command, estimate_size
+from durable_streams_cluster.streams.view import WRITABLE
 
 _INITIAL_LEADERLESS_TICKS = 1_000_000
 """The initial ``leaderless_ticks`` of a node that has peers."""
@@ -325,7 +326,7 @@ class Replica(Generic[W, R]):
             self._install(effects, ready, snapshot, now)
         if ready is not None:
             self._handle_ready(effects, ready, can_apply=not deferred)
-        if (is_read_only := self.store.applied.group.is_read_only) != self.time.is_paused:
+        if (is_read_only := self.store.applied.group.write_mode is not WRITABLE) != self.time.is_paused:
             self.time.set_paused(is_read_only, now)
         if self._applier.hashes.has_pending:
             self._consistency.check(self._applier.hashes, effects)

@@ -31,7 +31,16 @@ from durable_streams_cluster.streams.outcomes import (
     WouldStoreData,
 )
 from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
-from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutProducer, PutRecord, Record, StreamView, Write
+from durable_streams_cluster.streams.view import (
+    WRITABLE,
+    PutGroup,
+    PutMeta,
+    PutProducer,
+    PutRecord,
+    Record,
+    StreamView,
+    Write,
+)
 
 _EXPIRED = LeaseEnd.EXPIRED  # Looking up an enum member is slow, and every append needs this one.
 
@@ -48,9 +57,10 @@ def apply_appends(
     """
     path, group = commands[0].path, view.group_state()
     ref = view.find(path)
-    slot = ref.slot if ref is not None else view.slot_of(path)
-    if rejection := ownership.check_slot(group, slot) or write_mode.check_writable(group, commands[0]):
-        return [rejection] * len(commands), []
+    if group.shard_count > 1 and (unowned := ownership.check_slot(group, ref.slot if ref else view.slot_of(path))):
+        return [unowned] * len(commands), []
+    if group.write_mode is not WRITABLE and (read_only := write_mode.check_writable(group, commands[0])):
+        return [read_only] * len(commands), []
     meta = view.meta(ref) if ref is not None else None
     if ref is None or meta is None:
         return [intents.check_path(view, path) or NotFound()] * len(commands), []

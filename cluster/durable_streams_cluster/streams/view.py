@@ -23,7 +23,8 @@ from durable_streams_proto.slots import DIRECTORY_SLOT, MAX_SHARDS, SlotRange
 
 _RECORD_OVERHEAD_BYTES = 160
 _BOUNDARY_BYTES = 40
-_WRITABLE = WriteMode.WRITABLE  # Looking up an enum member is slow, and every append needs this one.
+WRITABLE = WriteMode.WRITABLE
+"""The append path compares with this constant, because enum members and properties are slow to look up."""
 
 
 class BackupHold(msgspec.Struct, frozen=True, array_like=True):
@@ -95,7 +96,7 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     @property
     def is_read_only(self) -> bool:
         """Whether the shard rejects writes, because it is read-only or sealed."""
-        return self.write_mode is not _WRITABLE
+        return self.write_mode is not WRITABLE
 
     def owns(self, slot: int) -> bool:
         """Return whether this group serves the streams in ``slot``."""
