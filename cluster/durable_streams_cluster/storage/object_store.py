@@ -1,7 +1,10 @@
 """The ``Bucket`` of a real process: an S3-compatible bucket, or a directory for development."""
 
 import asyncio
+import atexit
 import re
+import sys
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
 from datetime import timedelta
@@ -12,6 +15,7 @@ import obstore
 from obstore.exceptions import BaseError, PermissionDeniedError
 from obstore.store import LocalStore, S3Store
 
+from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage.bucket import BucketRefused
@@ -26,6 +30,7 @@ MIN_BYTES_PER_S = MIB
 """The slowest transfer that does not time out."""
 _LIST_PAGE_BYTES = 16 * MIB
 """The transfer size whose time limit applies to one page of a listing, which some stores produce slowly."""
+_EXIT_POLLS, _EXIT_POLL_S = 500, 0.01
 
 # obstore reports most responses as a generic error, so only the message tells them apart.
 _REFUSED = re.compile(r"status code: (301|400|401|403|404)|Received redirect|rust future panicked")
@@ -34,6 +39,19 @@ _ADVICE = (
     "Next step: check that the bucket exists, that AWS_ENDPOINT_URL is unset or starts with https:// or http://, and "
     "that AWS_REGION and the AWS credentials allow this node to list, read, write and delete its objects"
 )
+
+
+@atexit.register
+def _wait_for_library_threads() -> None:
+    """Delay the exit while a thread that Python did not start is running Python code.
+
+    A thread of obstore releases the GIL when it wakes the event loop. If the interpreter begins to finalize before that
+    thread has the GIL again, CPython calls ``pthread_exit``, which aborts the process when it unwinds Rust frames.
+    """
+    for _ in range(_EXIT_POLLS):
+        if sys._current_frames().keys() <= {thread.ident for thread in threading.enumerate()}:
+            return
+        SystemClock().sleep(_EXIT_POLL_S)
 
 
 class ObjectStoreBucket:
