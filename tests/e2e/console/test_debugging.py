@@ -107,6 +107,45 @@ def test_joins_server_sent_events_of_each_format(console: Console, open_deployme
     expect(viewer.root.get_by_role("region", name="Response").locator("p")).to_have_text(["aa", "bb", "cc", "dd"])
 
 
+def test_shows_errors_refusals_and_whole_parts(console: Console, open_deployment: Deployment, prefix: str) -> None:
+    stream = Stream(open_deployment.http, f"{prefix}failures")
+    stream.append_json([{"type": "tool-input-available", "toolCallId": "a", "input": {"city": "Oslo"}}])
+    viewer = Viewer(console.open(open_deployment, stream.route))
+    viewer.select_view("Response")
+    stream.append_json(
+        [
+            {"type": "tool-input-delta", "toolCallId": "b", "inputTextDelta": "[1,"},
+            {"type": "tool-input-available", "toolCallId": "b", "input": [1, 2]},
+            {"type": "TEXT_MESSAGE_CHUNK", "messageId": "m", "delta": "con"},
+            {"type": "TEXT_MESSAGE_CHUNK", "delta": "tinued"},
+            {"id": "c", "choices": [{"index": 0, "delta": {"refusal": "No"}}]},
+            {"type": "error", "errorText": HOSTILE},
+            {"type": "RUN_ERROR", "message": "AG-UI"},
+            {"type": "error", "error": {"message": "Anthropic"}},
+            {"error": {"message": "Chat Completions"}},
+            {"type": "response.failed", "response": {"error": {"message": "Responses"}}},
+            {"type": "error"},
+        ]
+    )
+    errors = [HOSTILE, "AG-UI", "Anthropic", "Chat Completions", "Responses", '{"type":"error"}']
+    response = viewer.root.get_by_role("region", name="Response")
+    expect(response.locator("p")).to_have_text(['{"city":"Oslo"}', "[1,2]", "continued", "No", *errors])
+    expect(response.locator("small")).to_have_text(["Tool input"] * 2 + ["Text", "Refusal"] + ["Error"] * len(errors))
+
+
+def test_go_to_rejects_nonexistent_date(console: Console, open_deployment: Deployment, prefix: str) -> None:
+    stream = Stream(open_deployment.http, f"{prefix}dates")
+    stream.append_json([1])
+    viewer = Viewer(console.open(open_deployment, stream.route))
+    dialog = viewer.page.get_by_role("dialog")
+    for text in ("2026-02-30", "2025-02-29 10:00", "2026-04-31T10:00:00Z"):
+        go_to(viewer, text)
+        expect(dialog.get_by_role("alert")).to_contain_text("does not exist")
+        viewer.page.keyboard.press("Escape")
+    go_to(viewer, "2024-02-29T23:30:00-05:00")
+    expect(dialog).to_be_hidden()
+
+
 def test_phone_keeps_both_ends_of_path_and_title_size_and_time(
     console: Console, open_deployment: Deployment, prefix: str
 ) -> None:

@@ -15,6 +15,8 @@ from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams.commands import Append, Compact, CompactedRecord, Fork
 from durable_streams_cluster.streams.offsets import START
 from durable_streams_cluster.streams.outcomes import Appended
+from tests.cluster.cold_tier.harness import ColdNode, start_cold_node
+from tests.support.packing import pack
 from tests.support.sharded import ShardNode, running_shards
 from tests.support.virtual_time_node import create
 
@@ -77,6 +79,32 @@ async def test_lists_only_appends_that_survived_compaction() -> None:
         time = "1970-01-01T00:00:01.500Z"
         assert survivor == {"offset": str(START), "nextOffset": ends[1], "time": time, "messages": 1}
         assert newest["nextOffset"] == ends[3]
+
+
+@pytest.mark.parametrize("storage", ["packed", "bucket"])
+async def test_list_is_unchanged_after_data_moves(storage: str) -> None:
+    async def list_from(node: ColdNode, offset: str) -> Any:
+        request = decode_read(f"view=appends&offset={offset}".encode(), {})
+        response = await read_view(node.streams, AppendLister(node.streams, node.group).list_appends, "s", request)
+        return json.loads(response.body)
+
+    node = await start_cold_node()
+    ends = await node.write("s", 5)
+    await asyncio.sleep(10)
+    ends += await node.write("s", 5)
+    original = await list_from(node, "-1")
+    assert original[0]["time"] < original[-1]["time"]
+    await (pack(node.group, "s") if storage == "packed" else node.offload())
+    ends += await node.write("s", 1)
+    uncached = await node.copy()
+    node.bucket.requests.clear()
+
+    appends = await list_from(uncached, "-1")
+
+    assert appends[:-1] == original
+    assert [append["nextOffset"] for append in appends] == [str(end) for end in ends]
+    assert await list_from(uncached, str(ends[2])) == appends[3:]
+    assert (node.bucket.requests["get"] > 0) == (storage == "bucket")
 
 
 async def test_ends_list_at_message_limit() -> None:

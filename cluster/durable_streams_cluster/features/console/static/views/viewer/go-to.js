@@ -34,7 +34,10 @@ function parseStart(text) {
   if (/^\d+_\d+$/.test(text)) return { offset: text.replace(/\d+/g, (part) => part.padStart(OFFSET_PART_DIGITS, "0")) };
   const [today] = formatPreciseTime(Date.now()).split(" ");
   const match = text.match(/^(\d{4}-\d\d-\d\d)?[T ]?(\d\d:.+)?$/);
-  const time = new Date(text && match ? `${match[1] ?? today}T${match[2] ?? "00:00"}` : NaN);
+  const date = match?.[1] ?? today;
+  const time = new Date(text && match ? `${date}T${match[2] ?? "00:00"}` : NaN);
   if (Number.isNaN(time.getTime())) throw new Error(`"${text}" is neither a time nor an offset such as 1_2048.`);
+  // Date turns a day after the end of a month into a day of the next month.
+  if (!new Date(date).toISOString().startsWith(date)) throw new Error(`The date ${date} does not exist.`);
   return { since: time.toISOString() };
 }

@@ -5,9 +5,11 @@ import { renderText } from "./formats.js";
 import { decode, splitMessages } from "./rows.js";
 
 /** Chunks after which the IDs of parts may repeat. */
-const START_TYPES = new Set(["start", "start-step", "message_start", "response.created"]);
+const START_TYPES = new Set(["start", "start-step", "message_start", "response.created", "RUN_STARTED"]);
+const ERROR_TYPES = new Set(["error", "RUN_ERROR", "response.failed", "tool-input-error", "tool-output-error"]);
 const LABELS_BY_TYPE = [
-  [/^(text-delta|TEXT_MESSAGE_(CONTENT|CHUNK)|response\.(output_text|refusal)\.delta)$/, "Text"],
+  [/^(text-delta|TEXT_MESSAGE_(CONTENT|CHUNK)|response\.output_text\.delta)$/, "Text"],
+  [/^response\.refusal\.delta$/, "Refusal"],
   [/^(reasoning-delta|REASONING_MESSAGE_(CONTENT|CHUNK)|response\.reasoning\w*\.delta)$/, "Reasoning"],
   [/^(tool-input-delta|TOOL_CALL_(ARGS|CHUNK)|response\.function_call_arguments\.delta)$/, "Tool input"],
 ];
@@ -19,8 +21,9 @@ const MAX_PARTS = 1000;
 export function hasResponseChunks(page, isJson) {
   const sample = { key: page.key, bytes: page.bytes.subarray(0, SAMPLE_BYTES) };
   const text = new TextDecoder().decode(sample.bytes);
-  if (!/"(delta|inputTextDelta)"/.test(text)) return false;
+  if (!/"(delta|inputTextDelta|tool-input-available)"/.test(text)) return false;
   const messages = isJson ? splitMessages(sample).map((record) => decode(record)) : text.split("\n");
+  // Errors do not count, because many other streams have them too.
   return messages.some((message) => extractDeltas(parseChunk(message)).length > 0);
 }
 
@@ -29,6 +32,7 @@ export class ResponseText {
   element = h("div", { class: "stack" });
   #isJson;
   #textNodes = new Map();
+  #lastIdsByLabel = new Map();
   #decoder = new TextDecoder();
   #incompleteLine = "";
 
@@ -41,7 +45,13 @@ export class ResponseText {
   add(page) {
     for (const chunk of this.#split(page).map(parseChunk)) {
       if (START_TYPES.has(chunk.type)) this.#textNodes.clear();
-      for (const { label, id, text } of extractDeltas(chunk)) this.#findPart(label, id).appendData(...renderText(text));
+      for (const { label, id, text, isComplete } of extractDeltas(chunk)) {
+        const part = this.#findPart(label, id);
+        if (isComplete) part.data = "";
+        part.appendData(...renderText(text));
+      }
+      const error = extractError(chunk);
+      if (error) this.#addPart("Error").appendData(...renderText(error));
     }
   }
 
@@ -53,13 +63,18 @@ export class ResponseText {
   }
 
   #findPart(label, id) {
+    id ??= this.#lastIdsByLabel.get(label); // In AG-UI, only the first chunk of a part needs an ID.
+    this.#lastIdsByLabel.set(label, id);
     const key = JSON.stringify([label, id]);
-    if (!this.#textNodes.has(key)) {
-      this.#textNodes.set(key, new Text());
-      this.element.append(h("div", h("small", { class: "muted" }, label), h("p", this.#textNodes.get(key))));
-      if (this.element.childElementCount > MAX_PARTS) this.element.firstChild.remove();
-    }
+    if (!this.#textNodes.has(key)) this.#textNodes.set(key, this.#addPart(label));
     return this.#textNodes.get(key);
+  }
+
+  #addPart(label) {
+    const textNode = new Text();
+    this.element.append(h("div", h("small", { class: "muted" }, label), h("p", textNode)));
+    if (this.element.childElementCount > MAX_PARTS) this.element.firstChild.remove();
+    return textNode;
   }
 }
 
@@ -70,6 +85,14 @@ function parseChunk(message) {
   } catch {
     return {};
   }
+}
+
+/** Return the message of an error chunk, or null for another chunk. OpenAI's Chat Completions errors have no type. */
+function extractError(chunk) {
+  const isError = chunk.type ? ERROR_TYPES.has(chunk.type) : chunk.error;
+  if (!isError) return null;
+  const message = chunk.errorText ?? chunk.message ?? (chunk.error ?? chunk.response?.error)?.message;
+  return message && typeof message === "string" ? message : JSON.stringify(chunk);
 }
 
 function extractDeltas(chunk) {
@@ -83,6 +106,8 @@ function* listCandidates(chunk) {
     yield { label: "Text", id: chunk.index, text: delta?.text };
     yield { label: "Reasoning", id: chunk.index, text: delta?.thinking };
     yield { label: "Tool input", id: chunk.index, text: delta?.partial_json };
+  } else if (type === "tool-input-available") {
+    yield { label: "Tool input", id: chunk.toolCallId, text: JSON.stringify(chunk.input), isComplete: true };
   } else if (typeof type === "string") {
     const label = LABELS_BY_TYPE.find(([pattern]) => pattern.test(type))?.[1];
     const id = chunk.toolCallId ?? chunk.messageId ?? chunk.item_id ?? chunk.id;
@@ -92,6 +117,7 @@ function* listCandidates(chunk) {
     const id = [chunk.id, choice.index];
     yield { label: "Reasoning", id, text: choice.delta?.reasoning_content ?? choice.delta?.reasoning };
     yield { label: "Text", id, text: choice.delta?.content };
+    yield { label: "Refusal", id, text: choice.delta?.refusal };
     for (const call of toArray(choice.delta?.tool_calls)) {
       yield { label: "Tool input", id: [id, call.index], text: call.function?.arguments };
     }
