@@ -338,10 +338,17 @@ def _create_transport(
         return GrpcTransport(addresses, token, tls)
     if len(addresses) > 1:
         raise ValueError("a URL cannot be combined with other targets")
+    return create_http_transport(urls[0], token, headers, tls)
+
+
+def create_http_transport(
+    url: str, token: Token | None, headers: RequestHeaders | None, tls: Tls | None, *, unescaped: str = ""
+) -> Transport:
+    """Create an ``HttpTransport``, or raise ``ValueError`` if httpx is not installed."""
     try:
         from durable_streams_client.transport.http.transport import HttpTransport
     except ModuleNotFoundError as error:
         if error.name != "httpx":
             raise
         raise ValueError(f"a URL needs httpx: pip install 'durable-streams-cluster[http]' ({error})") from error
-    return HttpTransport(urls[0], token, headers, tls)
+    return HttpTransport(url, token, headers, tls, unescaped=unescaped)

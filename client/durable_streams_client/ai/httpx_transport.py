@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Self
 from uuid import uuid4
 
 from durable_streams_client.ai.remote_calls import REMOTE_CALLS, RemoteCall
+from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.transport.http import bodies
 from durable_streams_proto.proxy_headers import REQUEST_NAME, restore_headers
 
 if TYPE_CHECKING:
@@ -105,6 +107,7 @@ class DurableTransport(_Transport):
         http = importlib.import_module(type(request).__module__.partition(".")[0])
         if self._client is None:
             self._client = self._create_client(http)
+            bodies.restrict_codings(self._client)
         response = await self._send(http, await self._build_proxy_request(http, request))
         if response.status_code != 201:
             # Return the upstream server's error, or the proxy's own if there was no upstream response.
@@ -200,13 +203,14 @@ class DurableTransport(_Transport):
         offset, failures = "-1", 0
         mode = {"paged": "true"}
         while True:
+            request = self._client.build_request("GET", http.URL(url).copy_merge_params({"offset": offset, **mode}))
             try:
-                response = await self._client.get(http.URL(url).copy_merge_params({"offset": offset, **mode}))
+                response, content = await bodies.fetch(self._client, request)
                 if response.status_code not in (200, 204):
                     # The message of raise_for_status() would disclose the signed URL.
                     message = f"the proxy returned status {response.status_code}"
                     raise http.HTTPStatusError(message, request=response.request, response=response)
-            except http.HTTPError as error:
+            except (http.HTTPError, DurableStreamError) as error:
                 failures += 1
                 status = error.response.status_code if isinstance(error, http.HTTPStatusError) else 500
                 is_permanent = status < 500 and status != TOO_MANY_REQUESTS
@@ -215,8 +219,8 @@ class DurableTransport(_Transport):
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
             failures, offset = 0, response.headers["stream-next-offset"]
-            if response.content:
-                yield response.content
+            if content:
+                yield content
             if "stream-closed" in response.headers:
                 outcome = response.headers.get("upstream-outcome", "complete")
                 if outcome != "complete":

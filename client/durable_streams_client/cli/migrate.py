@@ -16,18 +16,22 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from durable_streams_client import errors
-from durable_streams_client._internal.encoding import split_messages
+from durable_streams_client._internal.encoding import split_messages, validate_token
 from durable_streams_client.cli import common
 from durable_streams_client.cli.import_export import encode_page, read_pages
 from durable_streams_client.cli.output import ProgressBar, print_lines
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_client.client import Client
+from durable_streams_client.client import Client, create_http_transport
 from durable_streams_client.streams.stream import Stream
+from durable_streams_client.transport.http.codec import quote_path
+from durable_streams_client.transport.session import Session
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import START, HeadResult, Offset, is_json
 
 APPEND_BYTES = 64 * 1024
 CONCURRENT_STREAMS = 8
+_UNESCAPED_CHARACTERS = ("", "!'()*", "!'()*$&+,:;=@[]")
+"""The reserved characters that Python's ``quote``, JavaScript's ``encodeURIComponent`` and a URL parser preserve."""
 _REST_OF_LINE = re.compile(rb"[^\n]*\n")
 _REST_OF_CHARACTER = re.compile(rb".[\x80-\xbf]{0,3}", re.DOTALL)
 _DESCRIPTION = """\
@@ -56,30 +60,59 @@ def _configure(parser: CommandParser) -> None:
     common.define_client_command(parser, _migrate, _DESCRIPTION, _EXAMPLES)
 
 
-def _connect_source(options: argparse.Namespace) -> Client:
-    url = options.source.rstrip("/")
-    if not url.startswith(("http://", "https://")):
-        raise ValueError(f"the source must be a URL, such as http://old:4437/v1/stream, not {url!r}")
-    if not urlsplit(url).path:
-        url += "/."  # The client would otherwise add /v1/stream.
-    token = options.source_token_file.read_text().strip() if options.source_token_file else None
-    return Client(
-        url, token=token, tls=Tls(options.source_ca) if options.source_ca else None, timeout_s=options.timeout
-    )
+class _Source:
+    """The source server, with one session for each way to encode a path.
+
+    The reference server does not decode paths, so ``run:1`` and ``run%3A1`` are different streams there.
+    """
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._url = url = options.source.rstrip("/")
+        if not url.startswith(("http://", "https://")):
+            raise ValueError(f"the source must be a URL, such as http://old:4437/v1/stream, not {url!r}")
+        if not urlsplit(url).path:
+            url += "/."  # The transport would otherwise add /v1/stream.
+        token = None
+        if options.source_token_file:
+            token = options.source_token_file.read_text().strip()
+            validate_token(token)
+        tls = Tls(options.source_ca) if options.source_ca else None
+        self._sessions = {
+            unescaped: Session(create_http_transport(url, token, None, tls, unescaped=unescaped), options.timeout)
+            for unescaped in _UNESCAPED_CHARACTERS
+        }
+
+    async def find_stream(self, path: str) -> tuple[Stream, HeadResult]:
+        """Return the stream at the first encoding of ``path`` that exists, and its properties."""
+        sessions_by_url = {
+            f"{self._url}/{quote_path(path, unescaped)}": session for unescaped, session in self._sessions.items()
+        }
+        for session in sessions_by_url.values():
+            stream = Stream(session, path, None)
+            with _label_source_errors(), contextlib.suppress(errors.StreamNotFoundError):
+                return stream, await stream.head()
+        urls = " or ".join(sessions_by_url)
+        raise ValueError(f"the source has no such stream at {urls}; check the URL, or remove the path from the list")
+
+    async def aclose(self) -> None:
+        """Close all connections."""
+        for session in self._sessions.values():
+            await session.aclose()
 
 
 async def _migrate(client: Client, options: argparse.Namespace) -> int:
-    listed = options.paths_from.read_text(encoding="utf-8").split("\n") if options.paths_from else []
+    listed = options.paths_from.read_text(encoding="utf-8-sig").split("\n") if options.paths_from else []
     paths = dict.fromkeys(filter(None, [*options.paths, *listed]))
     if not paths:
         raise ValueError("the protocol cannot list streams: pass their paths as arguments or with --paths-from FILE")
     pending, copied = iter(paths), 0
 
-    async def copy_pending(source: Client, progress: ProgressBar) -> None:
+    async def copy_pending(source: _Source, progress: ProgressBar) -> None:
         nonlocal copied
         for path in pending:
             try:
-                result = await _StreamCopier(source.stream(path), client.stream(path), progress).copy()
+                stream, info = await source.find_stream(path)
+                result = await _StreamCopier(stream, client.stream(path), progress).copy(info)
             except (errors.DurableStreamError, ValueError) as error:
                 progress.clear()
                 common.report_error(": ".join([path, *getattr(error, "__notes__", ()), str(error)]), common.EXIT_FAILED)
@@ -91,7 +124,7 @@ async def _migrate(client: Client, options: argparse.Namespace) -> int:
                 text = "{path}: {copiedBytes} new bytes; offset {sourceOffset} is now {offset}".format_map(result)
                 print_lines(json.dumps(result) if options.output == "json" else text)
 
-    async with _connect_source(options) as source:
+    async with contextlib.aclosing(_Source(options)) as source:
         with ProgressBar(sys.stderr.isatty()) as progress:
             await asyncio.gather(*(copy_pending(source, progress) for _ in range(CONCURRENT_STREAMS)))
     sys.stderr.write(f"copied {copied} of {len(paths)} streams; the source's offsets are not valid on the target\n")
@@ -112,10 +145,8 @@ class _StreamCopier:
         self._source_offset = START
         self._is_source_closed = False
 
-    async def copy(self) -> dict[str, object]:
-        """Bring the target up to date, and return the record to print."""
-        with _label_source_errors():
-            info = await self._source.head()
+    async def copy(self, info: HeadResult) -> dict[str, object]:
+        """Bring the target up to date, and return the record to print. ``info`` describes the source."""
         try:
             offset = await self._verify_target(info)
         except errors.StreamNotFoundError:
@@ -131,7 +162,13 @@ class _StreamCopier:
         json_stream, copied_bytes = is_json(info.content_type), 0
         while data := await self._read_source(APPEND_BYTES, _REST_OF_LINE if json_stream else _REST_OF_CHARACTER):
             body = b"[%b]" % data[:-1].replace(b"\n", b",") if json_stream else data
-            offset = (await self._target.append(body, if_match=offset)).next_offset
+            try:
+                offset = (await self._target.append(body, if_match=offset)).next_offset
+            except errors.TooLargeError as error:
+                raise ValueError(
+                    f"{error}; raise max-append-bytes to at least {len(body)} on the target's nodes and gateways "
+                    "(the maximum is 64MiB), or remove the path from the list"
+                ) from None
             copied_bytes += len(data)
         if self._source_offset < info.offset:
             raise ValueError("the source's data ends before its tail offset; a cache may have served an old response")
@@ -198,7 +235,7 @@ def _label_source_errors() -> Iterator[None]:
     try:
         yield
     except errors.StreamNotFoundError:
-        raise ValueError("the source has no such stream; check the URL, or remove the path from the list") from None
+        raise ValueError("the source stream was deleted during the copy; remove the path from the list") from None
     except errors.DurableStreamError as error:
         error.add_note("cannot read the source (see --source-token-file and --source-ca)")
         raise

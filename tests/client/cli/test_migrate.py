@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 from uuid import uuid4
 
 import httpx
@@ -226,3 +227,34 @@ def test_copies_paged_source_with_token_and_metadata(
         assert main.main([*arguments, "--source-token-file", str(tmp_path / "token")], {}) == 0
         assert migration.target.stream(path).read_all().data == source.read_all().data
     assert migration.target.stream(path).head().metadata == {"title": "kept"}
+
+
+def test_copies_literal_and_encoded_paths(migration: Migration, reference: Server, path: str) -> None:
+    names = ["run:1", "a@b+c=d,e", "run%3A2", "a%20b:c", "(a%40b)", "%25%3F%23"]
+    for name in names:
+        httpx.put(f"{reference.stream(path)}/{name}", content=name, headers={"content-type": TEXT}).raise_for_status()
+    paths = [f"{path}/{unquote(name)}" for name in names]
+    assert migration.run(*paths) == 0
+    assert [migration.target.stream(each).read().text() for each in paths] == names
+
+
+def test_prints_urls_of_missing_stream(
+    migration: Migration, reference: Server, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert migration.run("missing:1") == 1
+    url = reference.stream("missing")
+    assert f"at {url}%3A1 or {url}:1;" in capsys.readouterr().err
+
+
+def test_ignores_byte_order_mark_in_path_list(migration: Migration, path: str, tmp_path: Path) -> None:
+    migration.source.stream(path).create(content_type=TEXT, body="data")
+    (tmp_path / "paths").write_text(f"{path}\r\n", encoding="utf-8-sig")
+    assert migration.run("--paths-from", str(tmp_path / "paths")) == 0
+    assert migration.target.stream(path).read().data == b"data"
+
+
+def test_names_fix_for_oversized_message(migration: Migration, path: str, capsys: pytest.CaptureFixture[str]) -> None:
+    body = b'["%b"]' % (b"x" * (17 << 20))
+    migration.source.stream(path).create(content_type=JSON, body=body)
+    assert migration.run(path) == 1
+    assert f"raise max-append-bytes to at least {len(body)}" in capsys.readouterr().err

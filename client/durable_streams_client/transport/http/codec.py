@@ -82,8 +82,8 @@ def resolve_base_url(url: str) -> str:
     return base if parts.path else base + DEFAULT_BASE_PATH
 
 
-def quote_path(path: str) -> str:
-    """Percent-encode a stream path.
+def quote_path(path: str, unescaped: str = "") -> str:
+    """Percent-encode a stream path, except for slashes and the characters in ``unescaped``.
 
     A path of the subscription API is returned unchanged. The caller has already encoded it, because a slash in a
     subscription name must become ``%2F``.
@@ -93,7 +93,7 @@ def quote_path(path: str) -> str:
     """
     if not {".", ".."}.isdisjoint(path.split("/")):
         raise errors.BadRequestError(f"{path!r} has a '.' or '..' segment", "path")
-    return path if path.startswith(RESERVED_PREFIX) else quote(path)
+    return path if path.startswith(RESERVED_PREFIX) else quote(path, safe="/" + unescaped)
 
 
 def common_headers(token: Token | None, headers: RequestHeaders) -> Headers:

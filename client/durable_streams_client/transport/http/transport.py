@@ -19,7 +19,7 @@ from durable_streams_client.transport.advice import find_advice, with_advice
 from durable_streams_client.transport.base import EmitEvent
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
-from durable_streams_client.transport.http import codec, sse
+from durable_streams_client.transport.http import bodies, codec, sse
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
 from durable_streams_client.transport.http.prefix import PrefixDecoder, encode_request
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
@@ -84,6 +84,8 @@ class HttpTransport:
         tls: Tls | None = None,
         client: httpx.AsyncClient | None = None,
         params: Mapping[str, str] | None = None,
+        *,
+        unescaped: str = "",
     ) -> None:
         """Configure the transport. Connections are opened on first use.
 
@@ -94,11 +96,13 @@ class HttpTransport:
             tls: The CA and client certificate, or None for the system's CAs.
             client: An httpx client to use instead of a new one.
             params: Extra query parameters for every request.
+            unescaped: The characters of stream paths that are not percent-encoded in request URLs.
 
         Raises:
             ValueError: The URL is invalid, or a header is malformed or reserved.
         """
         self._base = codec.resolve_base_url(url)
+        self._unescaped = unescaped
         self._build_headers = partial(codec.common_headers, token, headers or {})
         self._static_headers = None if callable(token) or callable(headers) else self._build_headers()
         """The common headers, or None if a function provides them for each request."""
@@ -107,6 +111,7 @@ class HttpTransport:
             self._client, lease_client = _create_client(ssl_context), _create_client(ssl_context)
         else:
             self._client = lease_client = client
+        bodies.restrict_codings(self._client)
         self._lease_client = lease_client
         """A separate pool, because appends and long polls can occupy every connection of the main one."""
         self._append_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -342,20 +347,19 @@ class HttpTransport:
         common = self._common_headers()
         if any(name == b"authorization" for name, _ in headers):  # A worker's lease token replaces the client's token.
             common = [header for header in common if header[0] != b"authorization"]
-        url = f"{self._base}/{codec.quote_path(path)}" if path else self._base
+        url = f"{self._base}/{codec.quote_path(path, self._unescaped)}" if path else self._base
         remaining_s = max(min(ATTEMPT_TIMEOUT_S, deadline_s - loop_time()), 0.001)
-        request = self._start_request(
-            (client or self._client).request(
-                method,
-                url,
-                headers=[*common, *headers],
-                content=body,
-                params={**self._params, **(params or {})} or None,
-                timeout=httpx.Timeout(remaining_s, connect=min(CONNECT_TIMEOUT_S, remaining_s)),
-            )
+        client = client or self._client
+        request = client.build_request(
+            method,
+            url,
+            headers=[*common, *headers],
+            content=body,
+            params={**self._params, **(params or {})} or None,
+            timeout=httpx.Timeout(remaining_s, connect=min(CONNECT_TIMEOUT_S, remaining_s)),
         )
         try:
-            response = await request
+            response, content = await self._start_request(bodies.fetch(client, request))
         except asyncio.CancelledError:
             if not self._closed:
                 raise  # The caller was cancelled.
@@ -376,7 +380,7 @@ class HttpTransport:
             raise errors.OutcomeUnknownError(with_advice(message)) from None
         self._has_response, self._last_failure = True, ""
         self._check_deployment(response)
-        result = codec.Response(response.status_code, response.headers, response.content)
+        result = codec.Response(response.status_code, response.headers, content)
         if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
             raw_path = response.request.url.raw_path.decode()
             raise decode_error(result, method, raw_path, headers)
