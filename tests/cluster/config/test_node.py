@@ -110,6 +110,10 @@ def test_unknown_flags_and_keys_are_errors(flags: dict[str, str], file: str | No
         load(flags, {}, file)
 
 
+def test_postgres_dsn_is_a_known_variable() -> None:
+    assert unknown_env_warnings({"DURABLE_STREAMS_POSTGRES_DSN": "postgresql:///app"}) == ()
+
+
 def test_unknown_environment_gives_one_warning() -> None:
     environ = {"DURABLE_STREAMS_HTPP": "1", "DURABLE_STREAMS_ZZZZZZZZ": "2", "HOME": "/", "DURABLE_STREAMS_TOKEN": "s"}
     assert unknown_env_warnings(environ) == (
