@@ -1,6 +1,6 @@
 """An OpenAI Agents SDK conversation in which each turn runs in a new process. The model is scripted: no API key needed.
 
-pip install ".[openai-agents]"
+pip install -e ".[openai-agents]"
 python examples/agents_session.py 127.0.0.1:4438
 """
 

@@ -1,6 +1,6 @@
 """A LangGraph graph that waits for approval, and then resumes from its checkpoint with a new client.
 
-pip install ".[langgraph]" langgraph
+pip install -e ".[langgraph]" langgraph
 python examples/langgraph_approval.py 127.0.0.1:4438
 """
 

@@ -1,6 +1,6 @@
 """An MCP tool call that loses its connection halfway. The official client resumes it and misses no notification.
 
-pip install ".[mcp]"
+pip install -e ".[mcp]"
 python examples/mcp_resume.py 127.0.0.1:4438
 """
 

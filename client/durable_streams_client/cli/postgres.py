@@ -25,7 +25,7 @@ _EPILOG = f"""\
 examples:
   export {DSN_ENV}=postgresql://sync@db.example.com/app
   durable-streams postgres sync --table public.todos --table public.users --stream app/db
-  durable-streams postgres sync --config postgres.toml --ops 127.0.0.1:4640
+  durable-streams postgres sync --config postgres.toml --ops 127.0.0.1:4436
   durable-streams postgres setup --config postgres.toml --role sync
   durable-streams postgres verify --config postgres.toml --repair
   durable-streams postgres status --stream app/db
