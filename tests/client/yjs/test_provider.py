@@ -98,18 +98,19 @@ async def test_document_read_and_edit(url: str) -> None:
 
 def lose_next_response(monkeypatch: pytest.MonkeyPatch, method: str, *concurrent_methods: str) -> None:
     """Drop the response to the next ``method`` request, after another client has sent requests to the same URL."""
-    send = httpx.AsyncClient.request
+    send = httpx.AsyncClient.send
 
-    async def request(client: httpx.AsyncClient, sent_method: str, target: str, **options: Any) -> httpx.Response:
-        response = await send(client, sent_method, target, **options)
-        if sent_method != method:
+    async def send_and_drop(client: httpx.AsyncClient, request: httpx.Request, **options: Any) -> httpx.Response:
+        response = await send(client, request, **options)
+        if request.method != method:
             return response
-        monkeypatch.setattr(httpx.AsyncClient, "request", send)
+        await response.aclose()
+        monkeypatch.setattr(httpx.AsyncClient, "send", send)
         for concurrent_method in concurrent_methods:
-            (await send(client, concurrent_method, target)).raise_for_status()
+            (await client.request(concurrent_method, request.url)).raise_for_status()
         raise httpx.ReadError("connection reset")
 
-    monkeypatch.setattr(httpx.AsyncClient, "request", request)
+    monkeypatch.setattr(httpx.AsyncClient, "send", send_and_drop)
     monkeypatch.setattr("durable_streams_client.yjs.document.RETRY_DELAY_S", 0)
 
 
