@@ -20,6 +20,7 @@ from durable_streams_client._internal.encoding import resolve_token, validate_to
 from durable_streams_client.ai.chunks import JSON_TYPE
 from durable_streams_client.ai.multiplex_filter import FORWARDED_PARAMS, MultiplexFilter, decode_request, is_valid_path
 from durable_streams_client.errors import UnavailableError
+from durable_streams_client.transport.http.bodies import is_close_delimited
 from durable_streams_client.transport.http.sse import split_events
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
@@ -296,6 +297,8 @@ async def _buffer_body(response: httpx.Response) -> httpx.Response:
     if is_streamed or request.method == "HEAD" or response.status_code != 200:
         return response
     async with contextlib.aclosing(response):
+        if is_close_delimited(response):
+            raise httpx.RemoteProtocolError("the response has neither Content-Length nor chunked encoding")
         with contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(SpooledTemporaryFile(MAX_BUFFER_MEMORY_BYTES))
             async for chunk in response.aiter_raw():

@@ -130,6 +130,16 @@ async def test_middleware_cannot_make_truncated_text_look_complete() -> None:
     assert (response.content, response.headers["content-length"]) == (b"healthy", "7")
 
 
+async def test_does_not_give_a_length_to_text_that_ends_with_the_connection() -> None:
+    def respond(_request: httpx.Request) -> httpx.Response:
+        return httpx.Response(200, stream=httpx.ByteStream(b"trunc"), extensions={"http_version": b"HTTP/1.0"})
+
+    proxy = ReadProxy("http://intermediary", lambda *_: True)
+    proxy._client = httpx.AsyncClient(transport=httpx.MockTransport(respond))
+    async with browser_for(make_app(proxy)) as browser:
+        assert (await browser.get("/streams/x")).status_code == 503
+
+
 async def test_returns_503_when_cluster_is_unreachable() -> None:
     proxy = ReadProxy("http://127.0.0.1:1", lambda *_: True)
     async with browser_for(make_app(proxy)) as browser:

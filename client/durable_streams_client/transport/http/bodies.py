@@ -50,7 +50,7 @@ async def _read_page(response: Any) -> bytes:
         body = await response.aread()
     if coding != "identity" and not response.num_bytes_downloaded:
         raise EOFError(f"the {coding} data is missing")
-    if coding == "identity" and _is_close_delimited(response):
+    if coding == "identity" and is_close_delimited(response):
         if not is_json(response.headers.get("content-type", "")):
             raise DurableStreamError(
                 "the response may be truncated, because it has neither Content-Length nor chunked encoding; "
@@ -60,7 +60,7 @@ async def _read_page(response: Any) -> bytes:
     return body
 
 
-def _is_close_delimited(response: Any) -> bool:
+def is_close_delimited(response: Any) -> bool:
     """Return whether only the end of the connection marks the end of the body (RFC 9112 6.3)."""
     is_http1 = response.extensions.get("http_version") in (b"HTTP/1.0", b"HTTP/1.1")  # An ASGI call has no version.
     return is_http1 and "content-length" not in response.headers and "transfer-encoding" not in response.headers
