@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from durable_streams_client import Client, errors, tokens
-from tests.support.cluster_process import LocalCluster, kill, running_cluster
+from tests.support.cluster_process import LocalCluster, kill, running_interactively
 from tests.support.gateway_process import GatewayServer
 from tests.support.multiplex import URL as MULTIPLEX_URL
 from tests.support.server_process import LOOPBACK, free_ports, running
@@ -35,7 +35,8 @@ class Deployment:
 def deployment(tmp_path: Path) -> Iterator[Deployment]:
     auth_file, grpc = tmp_path / "auth.toml", f"{LOOPBACK}:{free_ports(1)[0]}"
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
-    with running_cluster(3, tmp_path / "cluster", shards=2, auth_file=str(auth_file)) as cluster:
+    cluster = LocalCluster(tmp_path / "cluster", 3, shards=2, auth_file=str(auth_file))
+    with running_interactively(cluster):
         gateway = GatewayServer(tmp_path / "gateway", cluster.targets, ["--auth-file", str(auth_file), "--grpc", grpc])
         with running(gateway):
             yield Deployment(cluster, gateway, grpc)
@@ -119,7 +120,11 @@ async def test_logout_ends_live_reads_everywhere(deployment: Deployment) -> None
         command = ["token", "revoke", "bob", "--target", ",".join(cluster.targets), "--token", token]
         await asyncio.to_thread(subprocess.run, [sys.executable, "-m", "durable_streams_cluster", *command], check=True)
         started_s = loop.time()
-        await asyncio.wait_for(asyncio.gather(*bob.reads), 60)  # Some clients wait for the killed process to restart.
+        # Restart the killed process, because a client that had only that target may not have discovered another.
+        assert cluster.process is not None
+        await asyncio.to_thread(cluster.process.wait_line, "press Enter to restart")
+        cluster.process.write_stdin("\n")
+        await asyncio.wait_for(asyncio.gather(*bob.reads), 60)
         print(f"after an election: {loop.time() - started_s:.2f} s")
         assert not returning.reads[0].done()
 
