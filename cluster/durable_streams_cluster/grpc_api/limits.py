@@ -236,9 +236,25 @@ class _CallContext:
         self._method = method
         self._connection = connection
         self.write: Callable[[Message], Awaitable[None]] = context.write
+        self._headers_sent: asyncio.Future[None] | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
+
+    async def send_initial_metadata(self, metadata: Any) -> None:
+        """Send the response headers, even if the caller is cancelled meanwhile.
+
+        If the operation that carries the headers is cancelled, gRPC sends them again with the status. That fails, and
+        the call never ends. A handler of a call without a deadline must therefore call this before its first write.
+        """
+        self._headers_sent = asyncio.ensure_future(self._context.send_initial_metadata(metadata))
+        await asyncio.shield(self._headers_sent)
+
+    async def abort(self, *status: Any) -> None:
+        """End the call with an error status, after any headers that are being sent."""
+        if self._headers_sent is not None:
+            await self._headers_sent
+        await self._context.abort(*status)
 
     async def read(self) -> Any:
         """Return the next request, or ``grpc.aio.EOF``. Raises BadRequest."""

@@ -97,17 +97,20 @@ class _StreamsServicer(StreamsServicer):
         await self._runner.run_streaming("Follow", context, allow_any_principal, follow, requests=0)
 
     async def WatchPrefix(self, request: pb.WatchPrefixRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
+        async def watch(caller: Caller) -> None:
+            await context.send_initial_metadata(())
+            await self._handlers.watch_prefix(caller, request, context.write)
+
         await self._runner.run_streaming(
-            "WatchPrefix",
-            context,
-            lambda principal: principal.check_list(request.prefix),
-            lambda caller: self._handlers.watch_prefix(caller, request, context.write),
+            "WatchPrefix", context, lambda principal: principal.check_list(request.prefix), watch
         )
 
     async def WatchTopology(self, request: pb.TopologyRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
-        await self._runner.run_streaming(
-            "WatchTopology", context, allow_any_principal, lambda _: self._handlers.watch_topology(context.write)
-        )
+        async def watch(_caller: Caller) -> None:
+            await context.send_initial_metadata(())
+            await self._handlers.watch_topology(context.write)
+
+        await self._runner.run_streaming("WatchTopology", context, allow_any_principal, watch)
 
     async def Link(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         async def accept(deployment: str) -> None:
