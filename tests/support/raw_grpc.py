@@ -56,11 +56,11 @@ class RawGrpcConnection:
             self._flush()
             rest = rest[count:]
 
-    async def status(self, stream: int) -> int | None:
-        """Wait for the call's status code. Return None if the connection closes first."""
-        while stream not in self._statuses and not self.is_closed:
+    async def status(self, *streams: int) -> int | None:
+        """Wait for the status code of the first of these calls to end. Return None if the connection closes first."""
+        while self._statuses.keys().isdisjoint(streams) and not self.is_closed:
             await self._receive()
-        return self._statuses.get(stream)
+        return next((self._statuses[stream] for stream in streams if stream in self._statuses), None)
 
     async def wait_closed(self) -> None:
         while not self.is_closed:

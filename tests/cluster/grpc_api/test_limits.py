@@ -124,7 +124,7 @@ async def test_principal_leaves_connections_for_others() -> None:
 async def test_calls_without_credentials_have_their_own_limit() -> None:
     async with secured(unauthenticated_calls=3) as node, raw_grpc_connection(node.target) as client:
         calls = [client.open_call(method) for method in (WATCH, HEAD, WRITE, WATCH)]
-        assert await client.status(calls[-1]) == RESOURCE_EXHAUSTED
+        assert await client.status(*calls) == RESOURCE_EXHAUSTED  # gRPC may start the handlers in any order.
         async with grpc.aio.insecure_channel(node.target, OWN_CONNECTION) as channel:
             await HealthStub(channel).Check(HealthCheckRequest())
             await authenticated_head(StreamsStub(channel))
