@@ -10,6 +10,7 @@ from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import RaftConfig
+from durable_streams_cluster.replica import snapshots
 from durable_streams_cluster.streams.commands import Append, Create
 from tests.simulation.access import ACCESS_POLICIES
 from tests.simulation.clients import (
@@ -348,6 +349,10 @@ class SingleShardWorld(World):
         super().__init__(seed, loop, random, slow_replication=random.random() < 0.4 and members > 1, traces=traces)
         cluster = self.cluster = Cluster(self, random, members, joiners=2 if members == 1 else 0)
         randomize_knobs(random)
+        if members == 1 and self.network.conditions.reorder_rate == 1:
+            # The setup waits for the joiners, which may need a snapshot. If every message is reordered, a transfer only
+            # advances by resending chunks. As in production, the resend must then precede the timeout.
+            snapshots.RESEND_TICKS = min(snapshots.RESEND_TICKS, snapshots.SEND_TIMEOUT_TICKS // 3)
         cluster.faults = FaultInjector(cluster, Random(random.getrandbits(62)))
         cluster.faults.enable_some(FAULTS, max_count=len(FAULTS) // 2 + 2)
         self.clients = [Client(self, number, Random(random.getrandbits(62))) for number in range(random.randint(8, 14))]
