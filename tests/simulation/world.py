@@ -10,7 +10,6 @@ from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.raft import RaftConfig
-from durable_streams_cluster.replica import snapshots
 from durable_streams_cluster.streams.commands import Append, Create
 from tests.simulation.access import ACCESS_POLICIES
 from tests.simulation.clients import (
@@ -266,12 +265,18 @@ class World:
                 op = client.begin_op("create", path, ttl_s=TTL_PATHS.get(path))
                 if await client.execute(op, lambda streams: streams.submit(command), retry=True) is not None:
                     return
+                # A joiner may need a snapshot, whose tiny chunks rarely all arrive in order on a very lossy network.
+                # Liveness is required only of a healthy network, so suspend the losses for the rest of the setup.
+                conditions.loss_rate = conditions.reorder_rate = 0.0
             self.violations.append(f"failed to create {path} before the first fault")
 
         # With slow replication, a short timeout makes the retries arrive faster than the leader can commit them.
         client = self.clients[0]
         timeout_s, client.timeout_s = client.timeout_s, SETUP_TIMEOUT_S
+        conditions = self.network.conditions
+        rates = conditions.loss_rate, conditions.reorder_rate
         await asyncio.gather(*map(create, (*PLAIN_PATHS, *RECREATED_PATHS, *TTL_PATHS, *CLOSABLE_PATHS)))
+        conditions.loss_rate, conditions.reorder_rate = rates
         client.timeout_s = timeout_s
 
     async def _check_writable(self) -> None:
@@ -349,10 +354,6 @@ class SingleShardWorld(World):
         super().__init__(seed, loop, random, slow_replication=random.random() < 0.4 and members > 1, traces=traces)
         cluster = self.cluster = Cluster(self, random, members, joiners=2 if members == 1 else 0)
         randomize_knobs(random)
-        if members == 1 and self.network.conditions.reorder_rate == 1:
-            # The setup waits for the joiners, which may need a snapshot. If every message is reordered, a transfer only
-            # advances by resending chunks. As in production, the resend must then precede the timeout.
-            snapshots.RESEND_TICKS = min(snapshots.RESEND_TICKS, snapshots.SEND_TIMEOUT_TICKS // 3)
         cluster.faults = FaultInjector(cluster, Random(random.getrandbits(62)))
         cluster.faults.enable_some(FAULTS, max_count=len(FAULTS) // 2 + 2)
         self.clients = [Client(self, number, Random(random.getrandbits(62))) for number in range(random.randint(8, 14))]
