@@ -56,11 +56,9 @@ async def main(target: str) -> None:
                 worker.kill()
                 await worker.wait()
         print(f"all {len(done)} jobs are done")
-        for number, queue in enumerate(queues):
+        for number in range(QUEUES):
             await client.subscription(f"examples-pool-{number}").delete()
-            await client.stream(queue).delete()
-        await results.delete()
-        await client.stream(WAKE_STREAM).delete()
+        await client.delete_prefix("examples/pool/")
 
 
 if __name__ == "__main__":
