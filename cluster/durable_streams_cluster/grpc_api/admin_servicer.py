@@ -132,7 +132,11 @@ def _add_handlers(
         return await runner.run(f"Admin.{name}", context, Principal.check_admin, lambda _: unary[name](request))
 
     async def serve_checkpoint(_requests: object, context: Context) -> None:
-        await runner.run_streaming("Admin.Checkpoint", context, Principal.check_admin, lambda _: checkpoint(context))
+        async def send_checkpoint(_caller: object) -> None:
+            await context.send_initial_metadata(())
+            await checkpoint(context)
+
+        await runner.run_streaming("Admin.Checkpoint", context, Principal.check_admin, send_checkpoint)
 
     methods = {name: partial(serve_unary, name) for name in unary}
     add_methods(server, pb.DESCRIPTOR.services_by_name["Admin"], {**methods, "Checkpoint": serve_checkpoint})

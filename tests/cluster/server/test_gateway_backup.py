@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import grpc
 import httpx
 import jwt
 import pytest
@@ -23,7 +24,10 @@ from durable_streams_client.cli import main as cli
 from durable_streams_client.cli.backup import DEFAULT_RATE
 from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_client.transport.grpc.transport import GrpcTransport
+from durable_streams_cluster.admin.checkpoint import ReadFn, SendFn
+from durable_streams_cluster.admin.service import AdminService
 from durable_streams_cluster.common.clock import SystemClock
+from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses, Config
 from durable_streams_cluster.gateway.topology import TopologyWatcher
@@ -35,6 +39,8 @@ from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.slots import SlotMap
+from durable_streams_proto.v1.admin_pb2 import CheckpointResponse
+from durable_streams_proto.v1.admin_pb2_grpc import AdminStub
 from tests.cluster.http_server.harness import wait_until
 from tests.cluster.server.access_harness import GATEWAY_TOKEN, ISSUER_SECRET, TIMEOUT_S, auth_file
 from tests.support.server_process import LOOPBACK, Server, free_ports, running
@@ -218,3 +224,23 @@ async def test_final_backup_fails_if_unsealed_meanwhile(
     async with running_gateway(tmp_path, 1) as (gateway, _):
         assert await run_admin(gateway, "backup", "create", str(tmp_path / "repository"), "--final") == 1
     assert "is not final" in capsys.readouterr().err
+
+
+async def test_checkpoint_reports_status_if_first_send_is_cancelled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def cancel_send(_service: AdminService, _read: ReadFn, send: SendFn) -> None:
+        task = asyncio.ensure_future(send(CheckpointResponse()))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        raise Unavailable("the send was cancelled")
+
+    monkeypatch.setattr(AdminService, "checkpoint", cancel_send)
+    async with (
+        running_gateway(tmp_path, 1) as (_, topology),
+        grpc.aio.insecure_channel(topology.replicas(0)[0]) as channel,
+    ):
+        metadata = (("authorization", f"Bearer {ADMIN_TOKEN}"), ("ds-shard", "0"))
+        with pytest.raises(grpc.aio.AioRpcError, match="the send was cancelled"):
+            _ = [response async for response in AdminStub(channel).Checkpoint(metadata=metadata, timeout=TIMEOUT_S)]
