@@ -83,16 +83,30 @@ class _Source:
         }
 
     async def find_stream(self, path: str) -> tuple[Stream, HeadResult]:
-        """Return the stream at the first encoding of ``path`` that exists, and its properties."""
+        """Return the stream at ``path`` and its properties. Raises ValueError if it is missing or ambiguous."""
         sessions_by_url = {
             f"{self._url}/{quote_path(path, unescaped)}": session for unescaped, session in self._sessions.items()
         }
-        for session in sessions_by_url.values():
+        found: dict[str, tuple[Stream, HeadResult]] = {}
+        for url, session in sessions_by_url.items():
             stream = Stream(session, path, None)
             with _label_source_errors(), contextlib.suppress(errors.StreamNotFoundError):
-                return stream, await stream.head()
-        urls = " or ".join(sessions_by_url)
-        raise ValueError(f"the source has no such stream at {urls}; check the URL, or remove the path from the list")
+                found[url] = stream, await stream.head()
+        if not found:
+            raise ValueError(
+                f"the source has no such stream at {' or '.join(sessions_by_url)}; check the URL, or remove the path "
+                "from the list"
+            )
+        (stream, info), *others = found.values()
+        # A server that decodes paths serves one stream at all these URLs. That stream may grow between the requests.
+        for _, other in others:
+            with _label_source_errors():
+                if not info.offset <= other.offset <= (await stream.head()).offset:
+                    raise ValueError(
+                        f"the source has different streams at {' and '.join(found)}, but the target has one path for "
+                        "them; move all but one to other paths on the source"
+                    )
+        return stream, info
 
     async def aclose(self) -> None:
         """Close all connections."""
@@ -137,7 +151,6 @@ class _StreamCopier:
     """The copier of one stream. It buffers the source in the ``raw`` export format, which has no page boundaries."""
 
     def __init__(self, source: Stream, target: Stream, progress: ProgressBar) -> None:
-        self._source = source
         self._target = target
         self._progress = progress
         self._pages = read_pages(source)

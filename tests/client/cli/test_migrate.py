@@ -215,6 +215,7 @@ def test_copies_from_root_of_source(migration: Migration, reference: Server, pat
 def test_copies_paged_source_with_token_and_metadata(
     migration: Migration, node: Server, path: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    path += ":1"  # This source decodes paths, so it serves the stream at two URLs.
     source = migration.target.stream(f"old/{path}", content_type=TEXT)
     source.create(metadata={"title": "kept"})
     for letter in "abc":
@@ -236,6 +237,16 @@ def test_copies_literal_and_encoded_paths(migration: Migration, reference: Serve
     paths = [f"{path}/{unquote(name)}" for name in names]
     assert migration.run(*paths) == 0
     assert [migration.target.stream(each).read().text() for each in paths] == names
+
+
+def test_rejects_path_with_different_streams_at_two_encodings(
+    migration: Migration, reference: Server, path: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    urls = [f"{reference.stream(path)}/{name}" for name in ("run%3A1", "run:1")]
+    for url in urls:
+        httpx.put(url, content=url, headers={"content-type": TEXT}).raise_for_status()
+    assert migration.run(f"{path}/run:1") == 1
+    assert f"different streams at {urls[0]} and {urls[1]}" in capsys.readouterr().err
 
 
 def test_prints_urls_of_missing_stream(
