@@ -42,6 +42,8 @@ a gateway with a budget of 256 MiB peaked at 410 MiB, and at 247 MiB with this v
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 """Parameters of mallopt(3)."""
 
+_LINUX_OPEN_MAX = 1_048_576
+"""The default of ``fs.nr_open``. It replaces a hard limit that is unlimited."""
 _MACOS_OPEN_MAX = 10_240
 """macOS may refuse a higher open-file limit, even if the hard limit is unlimited. Its default is only 256."""
 
@@ -194,7 +196,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 def _fit_open_files(limits: Limits, *, has_store: bool, relays_grpc: bool) -> Limits:
-    """Raise the open-file limit as far as needed. If the system allows too few, lower the connection limit.
+    """Raise the open-file limit. If the system allows too few files, lower the connection limit.
 
     Shells and containers often start with a limit of 1,024, which is below the default connection limit.
 
@@ -230,12 +232,17 @@ def _fit_open_files(limits: Limits, *, has_store: bool, relays_grpc: bool) -> Li
 
 
 def _raise_open_file_limit(required: int) -> int:
-    """Raise the soft open-file limit to ``required``, capped by the hard limit. Return the usable number of files."""
+    """Raise the soft open-file limit to the hard limit, and return the usable number of files.
+
+    ``required`` is only a minimum. The number of connections to peers, other shards, webhooks and proxy upstreams is
+    not known at startup.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY or soft >= required:
+    if soft == resource.RLIM_INFINITY:
         return required
-    new_limit = required if hard == resource.RLIM_INFINITY else min(required, hard)
-    for limit in (new_limit, min(new_limit, max(soft, _MACOS_OPEN_MAX))):
+    maximum = _LINUX_OPEN_MAX if hard == resource.RLIM_INFINITY else hard
+    for candidate in (maximum, required, _MACOS_OPEN_MAX):
+        limit = max(soft, min(candidate, maximum))
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
         except (OSError, ValueError) as error:  # a sandbox may forbid this even below the hard limit

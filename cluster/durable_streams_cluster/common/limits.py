@@ -121,7 +121,7 @@ STORE_OPEN_FILES = 512
 
 OTHER_OPEN_FILES = 256
 """Allowance for all other files: write-ahead logs, SST files being written, extra SST files pinned by readers, locks,
-logs, listeners, and sockets that were accepted but are not counted yet (``ACCEPT_BATCH``)."""
+logs, listeners, connections to peers, and sockets that were accepted but are not counted yet (``ACCEPT_BATCH``)."""
 
 ACCEPT_BATCH = 16
 """Maximum number of connections that a listener accepts per event loop iteration."""
@@ -338,14 +338,11 @@ class FilePlan:
     """Whether each gRPC connection takes three descriptors instead of one; see ``grpc_api.relay``."""
 
     @classmethod
-    def for_connections(
-        cls, connections: int, *, in_memory: bool, peers: int = 0, relays_grpc: bool = False
-    ) -> "FilePlan":
-        """Return the budget for ``connections`` HTTP connections on a node with ``peers`` peers."""
+    def for_connections(cls, connections: int, *, in_memory: bool, relays_grpc: bool = False) -> "FilePlan":
+        """Return the budget for ``connections`` HTTP connections."""
         store_files = 0 if in_memory else STORE_OPEN_FILES
-        peer_files = PEER_CONNECTIONS + PEER_LANES * peers if peers else 0
         ops_files = OPS_CONNECTIONS + max_lingering(OPS_CONNECTIONS)
-        return cls(store_files + peer_files + OTHER_OPEN_FILES + ops_files, connections, relays_grpc)
+        return cls(store_files + OTHER_OPEN_FILES + ops_files, connections, relays_grpc)
 
     def limited_to(self, files: int) -> "FilePlan":
         """Return this budget with the connection limit lowered, possibly to zero, to fit ``files`` descriptors."""

@@ -312,8 +312,9 @@ def serve_with_limits(monkeypatch: pytest.MonkeyPatch, rlimits: FakeRlimits, *ar
 @pytest.mark.parametrize(
     ("rlimits", "expected"),
     [
-        (FakeRlimits(1024, 524_288), (12_104, 524_288)),
-        (FakeRlimits(1024, resource.RLIM_INFINITY), (12_104, resource.RLIM_INFINITY)),
+        (FakeRlimits(1024, 524_288), (524_288, 524_288)),
+        (FakeRlimits(12_104, 524_288), (524_288, 524_288)),
+        (FakeRlimits(1024, resource.RLIM_INFINITY), (1_048_576, resource.RLIM_INFINITY)),
         (FakeRlimits(65_536, 65_536), (65_536, 65_536)),
         (FakeRlimits(resource.RLIM_INFINITY, resource.RLIM_INFINITY), (resource.RLIM_INFINITY, resource.RLIM_INFINITY)),
     ],

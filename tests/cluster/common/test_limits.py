@@ -3,10 +3,7 @@
 import pytest
 
 from durable_streams_cluster.common.limits import (
-    MAX_PEERS,
     MIN_CONNECTIONS,
-    PEER_CONNECTIONS,
-    PEER_LANES,
     STORE_OPEN_FILES,
     FilePlan,
     Limits,
@@ -36,9 +33,3 @@ def test_default_ulimit_of_1024_is_enough_to_start() -> None:
 def test_in_memory_store_reserves_no_sst_descriptors() -> None:
     on_disk, in_memory_plan = (FilePlan.for_connections(100, in_memory=in_memory) for in_memory in (False, True))
     assert on_disk.files - in_memory_plan.files == STORE_OPEN_FILES
-
-
-def test_reserves_descriptors_for_peers() -> None:
-    alone, three, largest = (FilePlan.for_connections(100, in_memory=False, peers=peers) for peers in (0, 2, MAX_PEERS))
-    assert three.files - alone.files == PEER_CONNECTIONS + 2 * PEER_LANES
-    assert largest.files - alone.files == PEER_CONNECTIONS + MAX_PEERS * PEER_LANES
