@@ -214,7 +214,7 @@ class _Stager:
         """Raise StorageError unless the pending shards fit on the disk, with the reserve that a node needs."""
         staging_dirs = [self._staging_dir(shard) for shards in pending.values() for shard in shards]
         sizes, disk = [self._store_bytes(parent) for parent in pending], stat_disk(staging_dirs[0])
-        # A split keeps one parent at a time beside its children. Any one child may get all of its parent's data.
+        # A split stores one parent at a time in addition to the children. One child may get all of its parent's data.
         # The store that is being written also needs its ballast, and as much again for its WAL and its compactions.
         plan = DiskPlan.for_disk(Limits(), disk.total_bytes)
         needed_bytes = sum(sizes) + plan.reserve + (max(sizes) + 2 * plan.ballast if self.split is not None else 0)

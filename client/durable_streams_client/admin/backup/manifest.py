@@ -43,7 +43,7 @@ class ShardBackup:
     is_sealed: bool
     """Whether the shard was sealed when the checkpoint was taken."""
     origin: str = ""
-    """See ``CheckpointManifest`` in admin.proto."""
+    """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
 
     @property
     def size(self) -> int:
