@@ -13,7 +13,7 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from durable_streams_client import errors
 from durable_streams_client._internal.encoding import split_messages, validate_token
@@ -30,8 +30,11 @@ from durable_streams_client.types import START, HeadResult, Offset, is_json
 
 APPEND_BYTES = 64 * 1024
 CONCURRENT_STREAMS = 8
-_UNESCAPED_CHARACTERS = ("", "!'()*", "!'()*$&+,:;=@[]")
-"""The reserved characters that Python's ``quote``, JavaScript's ``encodeURIComponent`` and a URL parser preserve."""
+_UNESCAPED_CHARACTERS = "%!'()*$&+,:;=@[]|^"
+"""The characters of a path that are sent to the source unchanged.
+
+The reference server does not decode paths, so ``run:1`` and ``run%3A1`` are different streams there.
+"""
 _REST_OF_LINE = re.compile(rb"[^\n]*\n")
 _REST_OF_CHARACTER = re.compile(rb".[\x80-\xbf]{0,3}", re.DOTALL)
 _DESCRIPTION = """\
@@ -52,7 +55,7 @@ def register(root: CommandParser) -> None:
 
 def _configure(parser: CommandParser) -> None:
     parser.add_argument("source", metavar="URL", help="the source, which serves each stream at URL/PATH")
-    parser.add_argument("paths", metavar="PATH", nargs="*", help="the streams to copy")
+    parser.add_argument("paths", metavar="PATH", nargs="*", help="the streams to copy, encoded as in the source's URLs")
     parser.add_argument("--paths-from", metavar="FILE", type=Path, help="a file with one path per line")
     parser.add_argument("--source-token-file", metavar="FILE", type=Path, help="a file with the source's bearer token")
     parser.add_argument("--source-ca", metavar="FILE", help="the source's CA (default: the system's trust store)")
@@ -60,73 +63,57 @@ def _configure(parser: CommandParser) -> None:
     common.define_client_command(parser, _migrate, _DESCRIPTION, _EXAMPLES)
 
 
-class _Source:
-    """The source server, with one session for each way to encode a path.
+def _open_source(options: argparse.Namespace) -> Session:
+    url = options.source.rstrip("/")
+    if not url.startswith(("http://", "https://")):
+        raise ValueError(f"the source must be a URL, such as http://old:4437/v1/stream, not {url!r}")
+    if not urlsplit(url).path:
+        url += "/."  # The transport would otherwise add /v1/stream.
+    token = None
+    if options.source_token_file:
+        token = options.source_token_file.read_text().strip()
+        validate_token(token)
+    tls = Tls(options.source_ca) if options.source_ca else None
+    return Session(create_http_transport(url, token, None, tls, unescaped=_UNESCAPED_CHARACTERS), options.timeout)
 
-    The reference server does not decode paths, so ``run:1`` and ``run%3A1`` are different streams there.
-    """
 
-    def __init__(self, options: argparse.Namespace) -> None:
-        self._url = url = options.source.rstrip("/")
-        if not url.startswith(("http://", "https://")):
-            raise ValueError(f"the source must be a URL, such as http://old:4437/v1/stream, not {url!r}")
-        if not urlsplit(url).path:
-            url += "/."  # The transport would otherwise add /v1/stream.
-        token = None
-        if options.source_token_file:
-            token = options.source_token_file.read_text().strip()
-            validate_token(token)
-        tls = Tls(options.source_ca) if options.source_ca else None
-        self._sessions = {
-            unescaped: Session(create_http_transport(url, token, None, tls, unescaped=unescaped), options.timeout)
-            for unescaped in _UNESCAPED_CHARACTERS
-        }
+def _list_paths(options: argparse.Namespace) -> dict[str, str]:
+    """Return the source path for each target path. Raises ValueError if two source paths have the same target."""
+    listed = options.paths_from.read_text(encoding="utf-8-sig").split("\n") if options.paths_from else []
+    paths: dict[str, str] = {}
+    for path in filter(None, [*options.paths, *listed]):
+        try:
+            target_path = unquote(path, errors="strict")
+        except UnicodeDecodeError:
+            raise ValueError(f"{path} is not percent-encoded UTF-8; write a percent sign as %25") from None
+        if paths.setdefault(target_path, path) != path:
+            raise ValueError(f"{paths[target_path]} and {path} are one stream on the target; list only one of them")
+    if not paths:
+        raise ValueError("the protocol cannot list streams: pass their paths as arguments or with --paths-from FILE")
+    return paths
 
-    async def find_stream(self, path: str) -> tuple[Stream, HeadResult]:
-        """Return the stream at ``path`` and its properties. Raises ValueError if it is missing or ambiguous."""
-        sessions_by_url = {
-            f"{self._url}/{quote_path(path, unescaped)}": session for unescaped, session in self._sessions.items()
-        }
-        found: dict[str, tuple[Stream, HeadResult]] = {}
-        for url, session in sessions_by_url.items():
-            stream = Stream(session, path, None)
-            with _label_source_errors(), contextlib.suppress(errors.StreamNotFoundError):
-                found[url] = stream, await stream.head()
-        if not found:
-            raise ValueError(
-                f"the source has no such stream at {' or '.join(sessions_by_url)}; check the URL, or remove the path "
-                "from the list"
-            )
-        (stream, info), *others = found.values()
-        # A server that decodes paths serves one stream at all these URLs. That stream may grow between the requests.
-        for _, other in others:
-            with _label_source_errors():
-                if not info.offset <= other.offset <= (await stream.head()).offset:
-                    raise ValueError(
-                        f"the source has different streams at {' and '.join(found)}, but the target has one path for "
-                        "them; move all but one to other paths on the source"
-                    )
-        return stream, info
 
-    async def aclose(self) -> None:
-        """Close all connections."""
-        for session in self._sessions.values():
-            await session.aclose()
+async def _head_source(stream: Stream, base_url: str) -> HeadResult:
+    with _label_source_errors(), contextlib.suppress(errors.StreamNotFoundError):
+        return await stream.head()
+    url = f"{base_url.rstrip('/')}/{quote_path(stream.path, _UNESCAPED_CHARACTERS)}"
+    raise ValueError(
+        f"the source has no such stream at {url}; check the URL and its percent-encoding, or remove the path from "
+        "the list"
+    )
 
 
 async def _migrate(client: Client, options: argparse.Namespace) -> int:
-    listed = options.paths_from.read_text(encoding="utf-8-sig").split("\n") if options.paths_from else []
-    paths = dict.fromkeys(filter(None, [*options.paths, *listed]))
-    if not paths:
-        raise ValueError("the protocol cannot list streams: pass their paths as arguments or with --paths-from FILE")
-    pending, copied = iter(paths), 0
+    paths = _list_paths(options)
+    pending, copied = iter(paths.items()), 0
 
-    async def copy_pending(source: _Source, progress: ProgressBar) -> None:
+    async def copy_pending(source: Session, progress: ProgressBar) -> None:
         nonlocal copied
-        for path in pending:
+        for target_path, path in pending:
             try:
-                stream, info = await source.find_stream(path)
-                result = await _StreamCopier(stream, client.stream(path), progress).copy(info)
+                stream = Stream(source, path, None)
+                info = await _head_source(stream, options.source)
+                result = await _StreamCopier(stream, client.stream(target_path), progress).copy(info)
             except (errors.DurableStreamError, ValueError) as error:
                 progress.clear()
                 common.report_error(": ".join([path, *getattr(error, "__notes__", ()), str(error)]), common.EXIT_FAILED)
@@ -138,7 +125,7 @@ async def _migrate(client: Client, options: argparse.Namespace) -> int:
                 text = "{path}: {copiedBytes} new bytes; offset {sourceOffset} is now {offset}".format_map(result)
                 print_lines(json.dumps(result) if options.output == "json" else text)
 
-    async with contextlib.aclosing(_Source(options)) as source:
+    async with contextlib.aclosing(_open_source(options)) as source:
         with ProgressBar(sys.stderr.isatty()) as progress:
             await asyncio.gather(*(copy_pending(source, progress) for _ in range(CONCURRENT_STREAMS)))
     sys.stderr.write(f"copied {copied} of {len(paths)} streams; the source's offsets are not valid on the target\n")

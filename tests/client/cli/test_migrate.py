@@ -215,7 +215,6 @@ def test_copies_from_root_of_source(migration: Migration, reference: Server, pat
 def test_copies_paged_source_with_token_and_metadata(
     migration: Migration, node: Server, path: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    path += ":1"  # This source decodes paths, so it serves the stream at two URLs.
     source = migration.target.stream(f"old/{path}", content_type=TEXT)
     source.create(metadata={"title": "kept"})
     for letter in "abc":
@@ -231,30 +230,31 @@ def test_copies_paged_source_with_token_and_metadata(
 
 
 def test_copies_literal_and_encoded_paths(migration: Migration, reference: Server, path: str) -> None:
-    names = ["run:1", "a@b+c=d,e", "run%3A2", "a%20b:c", "(a%40b)", "%25%3F%23"]
+    names = ["run:1", "a@b+c=d,e", "run%3A2", "a%20b:c", "(a%40b)", "%25%3F%23", "runs%2F1", "l%c3%a9", "pi|pe"]
     for name in names:
         httpx.put(f"{reference.stream(path)}/{name}", content=name, headers={"content-type": TEXT}).raise_for_status()
-    paths = [f"{path}/{unquote(name)}" for name in names]
+    paths = [f"{path}/{name}" for name in names]
     assert migration.run(*paths) == 0
-    assert [migration.target.stream(each).read().text() for each in paths] == names
+    assert [migration.target.stream(unquote(each)).read().text() for each in paths] == names
 
 
-def test_rejects_path_with_different_streams_at_two_encodings(
-    migration: Migration, reference: Server, path: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("paths", "message"),
+    [(["run:1", "run%3A1"], "run:1 and run%3A1 are one stream"), (["50%ff"], "write a percent sign as %25")],
+)
+def test_rejects_paths_without_distinct_target(
+    migration: Migration, paths: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    urls = [f"{reference.stream(path)}/{name}" for name in ("run%3A1", "run:1")]
-    for url in urls:
-        httpx.put(url, content=url, headers={"content-type": TEXT}).raise_for_status()
-    assert migration.run(f"{path}/run:1") == 1
-    assert f"different streams at {urls[0]} and {urls[1]}" in capsys.readouterr().err
+    assert migration.run(*paths) == 2
+    assert message in capsys.readouterr().err
 
 
-def test_prints_urls_of_missing_stream(
+def test_prints_url_of_missing_stream(
     migration: Migration, reference: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert migration.run("missing:1") == 1
     url = reference.stream("missing")
-    assert f"at {url}%3A1 or {url}:1;" in capsys.readouterr().err
+    assert f"at {url}:1;" in capsys.readouterr().err
 
 
 def test_ignores_byte_order_mark_in_path_list(migration: Migration, path: str, tmp_path: Path) -> None:
