@@ -11,7 +11,9 @@ The split of a final backup leaves them where they are instead.
 import asyncio
 import contextlib
 import hashlib
+import math
 import shutil
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -214,16 +216,24 @@ class _Stager:
         """Raise StorageError unless the pending shards fit on the disk, with the reserve that a node needs."""
         staging_dirs = [self._staging_dir(shard) for shards in pending.values() for shard in shards]
         sizes, disk = [self._store_bytes(parent) for parent in pending], stat_disk(staging_dirs[0])
-        # A split stores one parent at a time in addition to the children. One child may get all of its parent's data.
-        # The store that is being written also needs its ballast, and as much again for its WAL and its compactions.
-        plan = DiskPlan.for_disk(Limits(), disk.total_bytes)
-        needed_bytes = sum(sizes) + plan.reserve + (max(sizes) + 2 * plan.ballast if self.split is not None else 0)
+        needed_bytes = self._required_bytes(sizes, disk.total_bytes)
         needed_bytes -= sum(file.stat().st_size for path in staging_dirs for file in path.rglob("*"))
         if disk.free_bytes < needed_bytes:
+            # A larger disk has a larger reserve, and contains nothing from an earlier attempt.
+            parents = {_parent_of(shard, self._shard_count, self.backup) for shard in self.directories}
+            sufficient_bytes = self._required_bytes([*map(self._store_bytes, parents)], sys.maxsize)
             raise StorageError(
                 f"the restore needs {needed_bytes / 1e6:.0f} MB in {staging_dirs[0].parent}, but only "
-                f"{disk.free_bytes / 1e6:.0f} MB are free. Next step: free some space or choose a larger disk"
+                f"{disk.free_bytes / 1e6:.0f} MB are free. Next step: free some space, or choose a disk with "
+                f"{math.ceil(sufficient_bytes / 1e6)} MB free"
             )
+
+    def _required_bytes(self, store_sizes: Sequence[int], disk_size: int) -> int:
+        # A split stores one parent at a time in addition to the children. One child may get all of its parent's data.
+        # The store that is being written also needs its ballast, and as much again for its WAL and its compactions.
+        plan = DiskPlan.for_disk(Limits(), disk_size)
+        split_bytes = max(store_sizes) + 2 * plan.ballast if self.split is not None else 0
+        return sum(store_sizes) + plan.reserve + split_bytes
 
     def _stage(self, parent: int, shards: Sequence[int], on_progress: Callable[[int], None]) -> None:
         """Download one checkpoint, and stage the shards that are restored from it."""

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -168,8 +169,12 @@ def test_checks_space_before_downloading(
 ) -> None:
     monkeypatch.setattr(restore, "stat_disk", lambda _: DiskStats(free_bytes=1_000_000, total_bytes=8_000_000))
     assert backups.split(tmp_path) == 1
-    assert "but only 1 MB are free" in capsys.readouterr().err
+    advice = re.search(r"but only 1 MB are free.* a disk with (\d+) MB free", capsys.readouterr().err)
+    assert advice is not None
     assert not list(tmp_path.rglob("db"))
+    size = int(advice[1]) * 1_000_000
+    monkeypatch.setattr(restore, "stat_disk", lambda _: DiskStats(free_bytes=size, total_bytes=size))
+    assert backups.split(tmp_path) == 0
 
 
 def test_rejects_bucket_without_the_old_objects(backups: Backups, tmp_path: Path, capsys: Capture) -> None:
