@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from random import Random
 from typing import NamedTuple
 
-from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.scan import OperationAborted
 from durable_streams_cluster.storage.bucket import Bucket
@@ -74,6 +74,14 @@ class PrefixOwner:
         self._rng = rng
         self._lock = asyncio.Lock()
         self._has_seen_objects = False
+        self._first_failure_s: float | None = None
+
+    @property
+    def blocked_s(self) -> float | None:
+        """The time for which ``check_url`` has been failing and preventing uploads, or None."""
+        if self._first_failure_s is None or not self._group.is_leader:  # Only the leader repeats the check.
+            return None
+        return asyncio.get_running_loop().time() - self._first_failure_s
 
     async def confirm(self) -> str:
         """Bring the claim up to date, and return the prefix under which this node may write and delete.
@@ -104,6 +112,15 @@ class PrefixOwner:
 
         An unchanged URL can lead to another store too, for example through another endpoint or a missing mount.
         """
+        try:
+            await self._check_objects()
+        except (ConfigError, Unavailable):
+            if self._first_failure_s is None:
+                self._first_failure_s = asyncio.get_running_loop().time()
+            raise
+        self._first_failure_s = None
+
+    async def _check_objects(self) -> None:
         view = self._group.view
         state = view.bucket_state()
         is_same_url = state.claim.url == self._url

@@ -111,7 +111,7 @@ class ColdTier:
             live_bytes=state.live_bytes,
             inherited_objects=state.inherited_objects,
             old_prefixes=state.old_prefixes,
-            upload_failing=self.uploader.is_failing,
+            upload_failing=self.uploader.is_failing or self._owner.blocked_s is not None,
             lost_blocks=self._reader.lost_count,
         )
 
@@ -123,8 +123,8 @@ class ColdTier:
         inherited_help = "Objects under another prefix whose blocks this shard has yet to copy."
         yield gauge("bucket_inherited_objects", inherited_help, state.inherited_objects)
         yield counter("bucket_uploaded_bytes", "Bytes that this node uploaded.", self.uploader.uploaded_bytes)
-        upload_help = "Duration of the running upload with all its retries, or 0."
-        yield gauge("bucket_upload_age_seconds", upload_help, self.uploader.upload_age_s)
+        upload_help = "Duration of the running upload with all its retries, or of a failure that prevents uploads."
+        yield gauge("bucket_upload_age_seconds", upload_help, self._owner.blocked_s or self.uploader.upload_age_s)
         yield gauge("bucket_sweep_age_seconds", "Time since the start of the last complete sweep.", sweeper.age_s)
         yield gauge("bucket_sweep_interval_seconds", "Time between the starts of sweeps.", sweeper.interval_s)
         yield self._pacer.collect_metric()

@@ -1,12 +1,13 @@
 """A copy of a cluster never deletes or overwrites the objects of the original."""
 
+import asyncio
 from typing import Any
 
 import pytest
 
 from durable_streams_cluster.cold_tier.ownership import Placement
 from durable_streams_cluster.cold_tier.tier import check_no_cold_data
-from durable_streams_cluster.common.errors import ConfigError
+from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.streams.commands import Delete
 from tests.cluster.cold_tier.harness import BODY, HOME, ColdNode, MemoryBucket, start_cold_node
 
@@ -111,6 +112,28 @@ async def test_uploads_nothing_to_another_store_with_same_url(caplog: pytest.Log
     restarted.bucket.objects[f"{node.state.claim.prefix}/lost"] = b""
     await restarted.offload()
     assert restarted.extents("new")
+
+
+@pytest.mark.parametrize("is_down", [False, True], ids=["empty", "unreachable"])
+async def test_reports_that_bucket_has_been_unusable_since_startup(is_down: bool) -> None:
+    def upload_age_s() -> float:
+        (metric,) = (each for each in restarted.tier.collect_metrics() if each.name.endswith("upload_age_seconds"))
+        return metric.samples[0].value
+
+    node = await start_original()
+    restarted = await node.copy(bucket=MemoryBucket())
+    restarted.bucket.is_down = is_down
+    await restarted.tier.check_url()
+    await asyncio.sleep(1_000)
+    with pytest.raises(Unavailable if is_down else ConfigError):
+        await restarted.tier.leader_tasks["bucket-claim"]()
+    assert restarted.tier.status().upload_failing
+    assert upload_age_s() > 900
+    restarted.bucket.is_down = False
+    restarted.bucket.objects |= node.bucket.objects
+    await restarted.tier.leader_tasks["bucket-claim"]()
+    assert not restarted.tier.status().upload_failing
+    assert upload_age_s() == 0
 
 
 async def test_starts_during_outage_but_not_without_setting() -> None:
