@@ -123,7 +123,7 @@ def test_restored_node_reports_overdue_erasure_until_its_first_cycle_ends(
         timeout_at = time.monotonic() + 90
         while erasure_age_s() > deadline_s:
             assert time.monotonic() < timeout_at, "no erasure cycle has completed"
-            time.sleep(0.2)
+            time.sleep(0.2)  # Poll, because the node is another process and reports this only as a metric.
 
 
 def test_restores_older_backup_by_id(
