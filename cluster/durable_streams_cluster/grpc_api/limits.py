@@ -248,7 +248,11 @@ class _CallContext:
         the call never ends. A handler of a call without a deadline must therefore call this before its first write.
         """
         self._headers_sent = asyncio.ensure_future(self._context.send_initial_metadata(metadata))
-        await asyncio.shield(self._headers_sent)
+        # If the client disconnects, the send can fail after the caller was cancelled. asyncio would log that error
+        # unless it is retrieved, and ``asyncio.shield`` always logs it in Python 3.14.
+        self._headers_sent.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait([self._headers_sent])
+        self._headers_sent.result()
 
     async def abort(self, *status: Any) -> None:
         """End the call with an error status, after any headers that are being sent."""

@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import gc
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -13,6 +15,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.health import HealthService
+from durable_streams_cluster.grpc_api.limits import _CallContext
 from tests.cluster.grpc_api.harness import grpc_node
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
@@ -84,6 +87,27 @@ async def test_handler_that_outlives_the_server_ends_quietly(
         call.cancel()
     has_stopped.set()
     await task
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+async def test_logs_nothing_if_header_send_fails_after_handler_is_cancelled(caplog: pytest.LogCaptureFixture) -> None:
+    is_sending, may_fail, has_failed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def send_headers(metadata: object) -> None:
+        is_sending.set()
+        await may_fail.wait()
+        asyncio.get_running_loop().call_soon(has_failed.set)
+        await failing_send(metadata)
+
+    context = _CallContext(Mock(send_initial_metadata=send_headers), Mock(), None)
+    handler = asyncio.create_task(context.send_initial_metadata(()))
+    await is_sending.wait()
+    handler.cancel()
+    await asyncio.wait([handler])
+    may_fail.set()
+    await has_failed.wait()
+    del context, handler
+    gc.collect()  # asyncio logs an unretrieved exception when its task is freed.
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
