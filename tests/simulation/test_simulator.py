@@ -41,8 +41,9 @@ def test_seed_is_deterministic_across_processes(number: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [3, 4, 5])
+@pytest.mark.parametrize("number", [3, 4, 5, 28566074, 45736155, 63616152])
 def test_seed_has_no_violations(number: int) -> None:
+    """The setup of the last three seeds finishes only after it suspends message loss or restores election jitter."""
     result = run(number)
     assert result.violations == [], f"python -m tests.simulation --seed {number}"
     assert result.acked >= SingleShardWorld.min_acked

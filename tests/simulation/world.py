@@ -266,8 +266,11 @@ class World:
                 if await client.execute(op, lambda streams: streams.submit(command), retry=True) is not None:
                     return
                 # A joiner may need a snapshot, whose tiny chunks rarely all arrive in order on a very lossy network.
-                # Liveness is required only of a healthy network, so suspend the losses for the rest of the setup.
+                # Without election jitter, nodes that start together can split the vote in every term.
+                # Raft does not guarantee liveness under these faults, so suspend them for the rest of the setup.
                 conditions.loss_rate = conditions.reorder_rate = 0.0
+                for cluster in self.clusters:
+                    cluster.election_jitter_ticks = self.settings.election_ticks
             self.violations.append(f"failed to create {path} before the first fault")
 
         # With slow replication, a short timeout makes the retries arrive faster than the leader can commit them.
@@ -275,8 +278,11 @@ class World:
         timeout_s, client.timeout_s = client.timeout_s, SETUP_TIMEOUT_S
         conditions = self.network.conditions
         rates = conditions.loss_rate, conditions.reorder_rate
+        jitter_ticks = {cluster: cluster.election_jitter_ticks for cluster in self.clusters}
         await asyncio.gather(*map(create, (*PLAIN_PATHS, *RECREATED_PATHS, *TTL_PATHS, *CLOSABLE_PATHS)))
         conditions.loss_rate, conditions.reorder_rate = rates
+        for cluster, ticks in jitter_ticks.items():
+            cluster.election_jitter_ticks = ticks
         client.timeout_s = timeout_s
 
     async def _check_writable(self) -> None:
