@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from durable_streams_client.client import Client
-from durable_streams_client.errors import BadRequestError, ClientClosedError, UnavailableError
+from durable_streams_client.errors import BadRequestError, ClientClosedError, StreamNotFoundError, UnavailableError
 from durable_streams_client.state import (
     RESET,
     Collection,
@@ -19,7 +19,7 @@ from durable_streams_client.state import (
     TxidNotObservedError,
 )
 from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import Page
+from durable_streams_client.types import Offset, Page
 from tests.cluster.grpc_api.harness import grpc_node
 
 
@@ -132,11 +132,27 @@ async def test_resumes_from_checkpoint() -> None:
             StreamDB(stream, Room, checkpoint=invalid)
 
 
-async def test_reloads_recreated_stream() -> None:
+async def test_stops_reading_deleted_stream() -> None:
+    async with room_stream() as stream, StreamDB(stream, Room) as db:
+        await stream.delete()
+        with pytest.raises(TxidNotObservedError, match="is not reading"):
+            await db.wait_for_txid("x", timeout_s=10)
+        assert isinstance(db.failure, StreamNotFoundError)
+
+
+async def test_reloads_recreated_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    read, is_recreated = Stream.read, asyncio.Event()
+
+    async def read_after_recreation(stream: Stream, offset: Offset) -> Page:
+        await is_recreated.wait()  # The database stops reading if its reload finds no stream.
+        return await read(stream, offset)
+
     async with room_stream() as stream, StreamDB(stream, Room) as db:
         await db.write(Room.users.insert(ANN))
+        monkeypatch.setattr(Stream, "read", read_after_recreation)
         await stream.delete()
         await stream.create()
+        is_recreated.set()
         await db.write(Room.users.insert(BOB), timeout_s=10)
         assert list(db[Room.users]) == ["bob"]
 
