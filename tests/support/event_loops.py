@@ -5,7 +5,7 @@ import functools
 import selectors
 from collections.abc import Awaitable, Callable
 
-import uvloop
+from durable_streams_cluster.net.event_loop import ServerEventLoop
 
 MAX_THREAD_WAIT_S = 30
 
@@ -39,7 +39,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,
-    "uvloop": uvloop.new_event_loop,
+    "uvloop": ServerEventLoop,
     "virtual": VirtualTimeLoop,
 }
 

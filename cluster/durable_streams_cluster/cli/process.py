@@ -190,9 +190,10 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     # libuv has four threads by default and uses half of them for DNS lookups. Two names with unresponsive DNS servers
     # would then keep the nodes from resolving each other.
     os.environ.setdefault("UV_THREADPOOL_SIZE", "32")
-    import uvloop  # Not at the top, because `config check` works in the base install.
+    # Not at the top, because `config check` works in the base install, which lacks uvloop.
+    from durable_streams_cluster.net.event_loop import ServerEventLoop
 
-    return uvloop.new_event_loop
+    return ServerEventLoop
 
 
 def _fit_open_files(limits: Limits, *, has_store: bool, relays_grpc: bool) -> Limits:

@@ -1,6 +1,7 @@
 """Sockets and TLS, shared by the HTTP, gRPC and peer listeners.
 
 Modules:
+    event_loop: The event loop of a server process.
     listener: Listening sockets and the accept loop.
     unauthenticated: The budget of connections that have not presented credentials.
     tls: TLS contexts from PEM files, reloaded when the files change.
