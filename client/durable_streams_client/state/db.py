@@ -381,7 +381,8 @@ class StreamDB:
 
     def _check_live(self) -> None:
         if not self.is_live:
-            message = f"the StreamDB is not reading {self.stream.path!r}; nothing was written. Enter its context first"
+            advice = "Enter its context first" if self.failure is None else f"It has stopped: {self.failure}"
+            message = f"the StreamDB is not reading {self.stream.path!r}; nothing was written. {advice}"
             raise ClientClosedError(message) from self.failure
 
     # ----------------------------------------------------------------------------------------------------- checkpoints
