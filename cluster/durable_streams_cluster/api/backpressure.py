@@ -26,6 +26,7 @@ class ResponseBudget:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
+        self._reserve_bytes = limits.max_unsent_bytes // RESERVE_SHARE_DIVISOR
         self.unsent_bytes = 0
         """The bytes that are buffered for all clients."""
         self._unsent_by_principal: dict[str, int] = {}
@@ -51,9 +52,18 @@ class ResponseBudget:
         """Whether at least half of the budget is in use."""
         return self.unsent_bytes >= self._limits.max_unsent_bytes // 2
 
-    def is_under_pressure_from_others(self, own_bytes: int) -> bool:
-        """Return whether other responses use at least half of the budget, not counting the caller's ``own_bytes``."""
-        return self.unsent_bytes - own_bytes >= self._limits.max_unsent_bytes // 2
+    def should_shed(self, size: int) -> bool:
+        """Return whether a stalled response of ``size`` bytes to the current principal must be dropped.
+
+        That is the case if the other responses fill the budget. A principal within its reserve is exempt, unless such
+        principals fill the budget by themselves.
+        """
+        max_bytes, principal = self._limits.max_unsent_bytes, current_principal.get()
+        if self.unsent_bytes - size < max_bytes:
+            return False
+        if principal is None or self._unsent_by_principal.get(principal, 0) > self._reserve_bytes:
+            return True
+        return self._count_bytes_within_reserves() > max_bytes
 
     def page_bytes(self) -> int | None:
         """Return the page size to read in bytes, or None for the default."""
@@ -72,12 +82,14 @@ class ResponseBudget:
             return True
         if (principal := current_principal.get()) is None:
             return False
-        share = limits.max_unsent_bytes // RESERVE_SHARE_DIVISOR
-        if self._unsent_by_principal.get(principal, 0) + size > share:
+        if self._unsent_by_principal.get(principal, 0) + size > self._reserve_bytes:
             return False
         # Small responses are always sent, so a principal can exceed the budget. That must not use up the reserves.
-        within_shares = sum(own for own in self._unsent_by_principal.values() if own <= share)
-        return min(within_shares, unsent - limits.max_unsent_bytes) + size <= limits.max_append_bytes
+        reserved = min(self._count_bytes_within_reserves(), unsent - limits.max_unsent_bytes)
+        return reserved + size <= limits.max_append_bytes
+
+    def _count_bytes_within_reserves(self) -> int:
+        return sum(own for own in self._unsent_by_principal.values() if own <= self._reserve_bytes)
 
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""

@@ -218,7 +218,7 @@ class Limits:
     """A client with pending data is disconnected if it averages fewer bytes per second over ``write_timeout_s``."""
     max_unsent_bytes: int = DEFAULT_MEMORY_BUDGET // 16
     """Budget for response bytes that clients have not read yet. Above half of it, backpressure applies: reads
-    return less data, and clients that read nothing for one second are disconnected."""
+    return less data, and HTTP clients that read nothing for one second are disconnected."""
     backpressure_read_bytes: int = 64 * KIB
     """Replaces ``max_read_bytes`` while backpressure applies."""
     kernel_unsent_bytes: int = 16 * KIB

@@ -7,6 +7,7 @@ Modules:
     auth: Per-call authentication.
     relay: Per-connection budgets, enforced in front of gRPC when authentication is enabled.
     limits: Per-call memory and time limits.
+    sender: Memory accounting and timeouts for responses that are being sent.
     fields: Size limits for every request message and field.
     runner: Error mapping and metrics around each call.
     streams_servicer, handlers: The ``Streams`` service. Its streaming RPCs are in write, follow, watch_prefix and link.

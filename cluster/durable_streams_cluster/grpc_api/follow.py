@@ -21,11 +21,12 @@ from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Princ
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
-from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, MIB, Limits, transfer_time_s
+from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, MIB, Limits
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
 from durable_streams_cluster.grpc_api.errors import encode_error, encode_rejection
 from durable_streams_cluster.grpc_api.fields import check_fields
+from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -41,8 +42,6 @@ YIELD_INTERVAL = 100
 """Number of requests, or of reads from the store, after which a call yields to the event loop."""
 FLUSH_TIMEOUT_S = GRACE_PERIOD_S - RECONNECT_JITTER_S
 """Time for which a call that has ended still sends buffered messages. It keeps revocation within its deadline."""
-PRESSURE_POLL_S = 1.0
-"""Interval between checks for memory pressure while a send is blocked."""
 QUEUE_STALL_S = 0.1
 """Timeout after which a new worker takes over a queue whose read is blocked, for example by a shard that is down."""
 READER_MODE = "follow"
@@ -56,7 +55,6 @@ class FollowRegistry:
     """The registry of this node's open ``Follow`` calls, and the limits that they share."""
 
     def __init__(self, limits: Limits, metrics: Metrics, budget: ResponseBudget) -> None:
-        self._limits = limits
         self._live_readers = metrics.live_readers
         self._live_readers[READER_MODE] = 0
         self._reads = FairCapacity(
@@ -64,6 +62,7 @@ class FollowRegistry:
         )
         self._anonymous_reads = 0
         self.budget = budget
+        self.sender = ResponseSender(budget, limits.write_timeout_s)
         self.metrics = metrics
         self.calls: dict[FollowCall, str] = {}
         """The open calls and their peers."""
@@ -106,37 +105,6 @@ class FollowRegistry:
             finally:
                 self._live_readers[READER_MODE] -= 1
                 self._anonymous_reads -= is_anonymous
-
-    async def send_with_timeout(self, size: int, send: Awaitable[None]) -> bool:
-        """Await ``send`` and charge its ``size`` bytes to the response budget until it completes.
-
-        gRPC reports no progress within a message, so the write timeout is extended by its transfer time on a narrow
-        link. While other responses cause memory pressure, the timeout is one second.
-
-        Returns:
-            Whether the send completed in time.
-        """
-        loop = asyncio.get_running_loop()
-        timeout_s = self._limits.write_timeout_s + transfer_time_s(size)
-        timer: asyncio.TimerHandle
-
-        def poll(remaining_s: float) -> None:
-            nonlocal timer
-            if remaining_s <= 0 or self.budget.is_under_pressure_from_others(size):
-                scope.reschedule(0)
-            else:
-                timer = loop.call_later(min(PRESSURE_POLL_S, remaining_s), poll, remaining_s - PRESSURE_POLL_S)
-
-        timer = loop.call_later(min(PRESSURE_POLL_S, timeout_s), poll, timeout_s - PRESSURE_POLL_S)
-        try:
-            with self.budget.hold(size):
-                async with asyncio.timeout(None) as scope:
-                    await send
-        except TimeoutError:
-            return False
-        finally:
-            timer.cancel()
-        return True
 
 
 class _Read:
@@ -468,8 +436,8 @@ class FollowCall:
             await self._state_changed.wait()
 
     async def _send(self, message: _Message, send: Callable[[pb.FollowResponseBatch], Awaitable[None]]) -> None:
-        self._budget.charge(self._principal_name, -message.size)  # From here on, ``send_with_timeout`` charges it.
-        if not await self._registry.send_with_timeout(message.size, send(message.batch)):
+        self._budget.charge(self._principal_name, -message.size)  # From here on, the sender charges it.
+        if not await self._registry.sender.send_with_timeout(message.size, send(message.batch)):
             raise ShuttingDown("the client is reading too slowly; resume from the last offset")
         for queue, size in message.queue_bytes.items():
             queue.unsent_bytes -= size

@@ -24,8 +24,9 @@ from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimi
 from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
 from durable_streams_cluster.grpc_api.fields import decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
-from durable_streams_cluster.grpc_api.relay import GrpcRelay, RelayedConnection
+from durable_streams_cluster.grpc_api.relay import GrpcRelay, RelayedConnection, current_connection
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
+from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_proto.v1.streams_pb2 import FollowRequestBatch, WriteRequestBatch, WriteResponseBatch
 
 SLOW_REQUEST_THRESHOLD_S = 0.1
@@ -57,7 +58,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         relay: None if authentication is disabled.
         large_methods: The methods whose responses may be large. The interceptor writes these responses itself, which
             costs one extra packet.
-        send_with_timeout: Awaits a send of the given number of bytes, and returns whether it completed in time.
+        sender: Charges the responses that the interceptor writes to the response budget.
     """
 
     def __init__(
@@ -68,14 +69,14 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         disconnects: DisconnectGuard,
         relay: GrpcRelay | None,
         large_methods: Collection[str],
-        send_with_timeout: Callable[[int, Awaitable[None]], Awaitable[bool]],
+        sender: ResponseSender,
     ) -> None:
         self._limits = limits
         self._runner = runner
         self._disconnects = disconnects
         self._relay = relay
         self._large_methods = large_methods
-        self._send_with_timeout = send_with_timeout
+        self._sender = sender
         self._calls = FairCapacity(GRPC_CALLS, "too many calls are open; nothing was stored")
         """The calls with credentials. gRPC itself limits the number of all calls."""
         self._slow_requests = FairCapacity(
@@ -116,6 +117,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         try:
             if connection is None:
                 return await self._call(method, _CallContext(context, method, None))
+            current_connection.set(connection)
             has_credentials = await self._authenticate(method, context)
             connection.begin_call(is_authenticated=has_credentials)
             try:
@@ -180,7 +182,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         handler = method.handler
         if inspect.isasyncgenfunction(handler.stream_stream):
             async for response in handler.stream_stream(context.requests(), context):
-                await context.write(response)
+                await self._sender.send(response.ByteSize(), context.write(response))
             return None
         if handler.request_streaming:
             return await handler.stream_stream(context.requests(), context)
@@ -190,8 +192,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         response = await handler.unary_unary(request, context)
         if not method.is_large:
             return response
-        if not await self._send_with_timeout(response.ByteSize(), context.write(response)):
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "the client did not read the response in time")
+        await self._sender.send(response.ByteSize(), context.write(response))
         return None
 
     async def _read_request(self, context: "_CallContext", *, has_credentials: bool) -> Any:

@@ -12,6 +12,7 @@ import contextlib
 import math
 import socket
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import cast
 
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
@@ -36,6 +37,9 @@ SWEEP_INTERVAL_S = 1.0
 FLUSH_TIMEOUT_S = 5.0
 """Time that a client has to read the last bytes after gRPC has closed its connection."""
 STOP_TIMEOUT_S = 0.5
+
+current_connection: ContextVar["RelayedConnection | None"] = ContextVar("current_connection", default=None)
+"""The connection of the call that is being served. It is None if there is no relay."""
 
 
 class GrpcRelay:

@@ -240,7 +240,7 @@ class GrpcServer:
             disconnects=self._disconnects,
             relay=self._relay,
             large_methods=large_methods,
-            send_with_timeout=self.streams.follow_registry.send_with_timeout,
+            sender=self.streams.follow_registry.sender,
         )
         if self._relay is None:
             self.port = await self._serve_directly(call_limits)

@@ -48,7 +48,7 @@ class WatchPrefixCall:
         response = _encode_event(event)
         try:
             async with self._send_lock:
-                is_sent = await self._registry.send_with_timeout(response.ByteSize(), self._send(response))
+                is_sent = await self._registry.sender.send_with_timeout(response.ByteSize(), self._send(response))
         except ClusterError as error:  # The watch would treat it as the failure of a shard, and skip the event.
             raise ShuttingDown(str(error)) from None
         if not is_sent:

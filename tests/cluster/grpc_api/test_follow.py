@@ -62,6 +62,7 @@ async def follow_call() -> AsyncIterator[Call]:
     yield call
     call.task.cancel()
     await asyncio.wait({call.task})
+    await asyncio.sleep(call.send_delay_s + 1)  # A send that is in progress is charged until it ends.
     assert (world.metrics.live_readers["follow"], world.app.budget.unsent_bytes) == (0, 0)
     assert (world.streams.watches.paths, call.handlers.follow_registry.calls) == ([], {})
 

@@ -12,7 +12,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from durable_streams_client import tokens
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits, Limits
-from durable_streams_cluster.grpc_api import follow, limits, write
+from durable_streams_cluster.grpc_api import limits, sender, write
 from durable_streams_cluster.grpc_api.relay import MAX_REJECTED_CALLS
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
@@ -26,6 +26,7 @@ from tests.support.virtual_time_node import append, create
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
 HEAD, READ, WRITE = (f"/durable_streams.v1.Streams/{name}" for name in ("Head", "Read", "Write"))
+FOLLOW = "/durable_streams.v1.Streams/Follow"
 WATCH_TOPOLOGY = "/durable_streams.v1.Streams/WatchTopology"
 WATCH = "/grpc.health.v1.Health/Watch"
 OK, INVALID_ARGUMENT, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAUTHENTICATED = 0, 3, 4, 8, 16
@@ -63,12 +64,34 @@ async def test_aborts_call_without_request() -> None:
         assert await channel.stream_unary(HEAD)(iter([])).code() is grpc.StatusCode.INTERNAL
 
 
-async def test_unread_response_is_charged_until_it_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(follow, "transfer_time_s", lambda _: 0)
-    async with grpc_node(Limits(write_timeout_s=0.3)) as node, raw_grpc_connection(node.target) as client:
+async def test_late_response_ends_with_a_status(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the timeout cancelled the send that carried the headers, so the call never ended."""
+    monkeypatch.setattr(sender, "transfer_time_s", lambda _: -Limits().write_timeout_s)  # Every send times out at once.
+    async with grpc_node(Limits()) as node:
         await node.create(body=bytes(MIB))
-        client.send_message(client.open_call(READ), pb.ReadRequest(path="s").SerializeToString())
-        await wait_until(lambda: node.handlers.budget.unsent_bytes > MIB)
+        assert list((await node.read()).bodies) == [bytes(MIB)]
+
+
+@pytest.mark.parametrize(
+    ("method", "message"),
+    [
+        (READ, pb.ReadRequest(path="a")),
+        (FOLLOW, pb.FollowRequestBatch(requests=[pb.FollowRequest(read_id=1, start=pb.FollowStart(path="a"))])),
+    ],
+)
+async def test_closes_connection_with_unread_response(
+    method: str, message: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: gRPC kept each response after its timeout, so one client could exhaust the node's memory."""
+    monkeypatch.setattr(sender, "transfer_time_s", lambda _: 0)
+    async with (
+        grpc_node(Limits(write_timeout_s=0.1), authenticator=make_authenticator()) as node,
+        raw_grpc_connection(node.target) as client,
+    ):
+        await node.world.streams.submit(create("a"))
+        await node.world.streams.submit(append("a", bytes(MIB)))
+        client.send_message(client.open_call(method, token_metadata("read:a")), message.SerializeToString())
+        await client.wait_closed()
         await wait_until(lambda: node.handlers.budget.unsent_bytes == 0)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
-from durable_streams_cluster.grpc_api import follow
+from durable_streams_cluster.grpc_api import sender
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
 from durable_streams_cluster.raft import LeaderChanged
 from durable_streams_proto.v1 import streams_pb2 as pb
@@ -270,8 +270,8 @@ async def test_drain_ends_follow_and_write_calls_without_losing_data() -> None:
         assert (await expect_error(node.stub.Write().read()))[1].code == pb.Error.UNAVAILABLE
 
 
-async def test_disconnects_stalled_reader(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(follow, "transfer_time_s", lambda _: 0)
+async def test_ends_call_of_stalled_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sender, "transfer_time_s", lambda _: 0)
     limits = replace(LIMITS, max_unsent_bytes=400 * KIB, write_timeout_s=0.5)
     async with grpc_node(limits) as node:
         budget = node.world.app.budget
@@ -280,12 +280,13 @@ async def test_disconnects_stalled_reader(monkeypatch: pytest.MonkeyPatch) -> No
             await node.append(b"x" * 250 * KIB)
         stalled = [node.follow(start_request(window_bytes=100 * MIB)) for _ in range(3)]
         await wait_until(lambda: budget.unsent_bytes > 0)
-        await wait_until(lambda: budget.unsent_bytes == node.world.metrics.live_readers["follow"] == 0)
-        assert list((await node.read(max_bytes=1)).bodies) == [b"x" * 250 * KIB]
+        await wait_until(lambda: node.world.metrics.live_readers["follow"] == 0)
         for call in stalled:
             result = await read_until_error(call)
             assert result.code in (pb.Error.UNAVAILABLE, pb.Error.OVERLOADED)
             assert result.retryable
+        await wait_until(lambda: budget.unsent_bytes == 0)
+        assert list((await node.read(max_bytes=1)).bodies) == [b"x" * 250 * KIB]
 
 
 async def read_until_error(call: Any) -> pb.Error:

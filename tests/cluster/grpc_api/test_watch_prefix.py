@@ -12,8 +12,8 @@ from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api.auth import Caller
-from durable_streams_cluster.grpc_api.follow import FollowRegistry
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend
+from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.grpc_api.harness import expect_error, grpc_node, handlers_for, join
 from tests.cluster.grpc_api.test_auth import make_authenticator, token_metadata
@@ -58,14 +58,14 @@ async def test_ends_when_token_expires(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_reports_status_if_first_send_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def cancel_send(_registry: FollowRegistry, _size: int, send: Awaitable[None]) -> bool:
+    async def cancel_send(_sender: ResponseSender, _size: int, send: Awaitable[None]) -> bool:
         task = asyncio.ensure_future(send)
         await asyncio.sleep(0)
         task.cancel()
         await asyncio.wait([task])
         return False
 
-    monkeypatch.setattr(FollowRegistry, "send_with_timeout", cancel_send)
+    monkeypatch.setattr(ResponseSender, "send_with_timeout", cancel_send)
     async with grpc_node() as node:
         with pytest.raises(grpc.aio.AioRpcError, match="too slowly"):
             _ = [response async for response in node.stub.WatchPrefix(pb.WatchPrefixRequest())]
