@@ -21,7 +21,7 @@ _MAX_WAKEUP_BYTES = 4096
 class ServerEventLoop(uvloop.Loop):
     """An event loop that drains gRPC's wakeup socket in each iteration."""
 
-    def add_reader(self, fd: Any, callback: Callable[..., object], *args: Any) -> None:
+    def add_reader(self, fd: Any, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
         """Call ``callback`` whenever ``fd`` is readable."""
         if isinstance(callback, partial) and getattr(callback.func, "__qualname__", None) == _GRPC_CALLBACK:
             callback = partial(_coalesce_wakeups, fd, callback)
