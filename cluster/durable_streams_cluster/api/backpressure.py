@@ -19,6 +19,8 @@ from durable_streams_cluster.common.limits import Limits
 
 RESERVE_SHARE_DIVISOR = 8
 """A principal may exceed the budget while its unsent bytes are at most 1/N of the budget."""
+SHED_FACTOR = 1.5
+"""The threshold of ``should_shed``, as a multiple of the budget. Only responses that are never rejected reach it."""
 
 
 class ResponseBudget:
@@ -26,7 +28,6 @@ class ResponseBudget:
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
-        self._reserve_bytes = limits.max_unsent_bytes // RESERVE_SHARE_DIVISOR
         self.unsent_bytes = 0
         """The bytes that are buffered for all clients."""
         self._unsent_by_principal: dict[str, int] = {}
@@ -52,18 +53,24 @@ class ResponseBudget:
         """Whether at least half of the budget is in use."""
         return self.unsent_bytes >= self._limits.max_unsent_bytes // 2
 
+    @property
+    def is_filled_by_principal(self) -> bool:
+        """Whether the current principal alone has filled the budget. It is False if there is no principal."""
+        principal = current_principal.get()
+        return principal is not None and self._unsent_by_principal.get(principal, 0) >= self._limits.max_unsent_bytes
+
     def should_shed(self, size: int) -> bool:
         """Return whether a stalled response of ``size`` bytes to the current principal must be dropped.
 
-        That is the case if the other responses fill the budget. A principal within its reserve is exempt, unless such
-        principals fill the budget by themselves.
+        That is the case if the principal's other responses exceed the threshold, or if all principals together exceed
+        twice the threshold. Each adds at most the threshold to that sum, so no principal can cause it alone.
         """
-        max_bytes, principal = self._limits.max_unsent_bytes, current_principal.get()
-        if self.unsent_bytes - size < max_bytes:
+        threshold, principal = SHED_FACTOR * self._limits.max_unsent_bytes, current_principal.get()
+        if self.unsent_bytes - size <= threshold:
             return False
-        if principal is None or self._unsent_by_principal.get(principal, 0) > self._reserve_bytes:
+        if principal is None or self._unsent_by_principal.get(principal, 0) - size > threshold:
             return True
-        return self._count_bytes_within_reserves() > max_bytes
+        return sum(min(own, threshold) for own in self._unsent_by_principal.values()) > 2 * threshold
 
     def page_bytes(self) -> int | None:
         """Return the page size to read in bytes, or None for the default."""
@@ -82,14 +89,12 @@ class ResponseBudget:
             return True
         if (principal := current_principal.get()) is None:
             return False
-        if self._unsent_by_principal.get(principal, 0) + size > self._reserve_bytes:
+        share = limits.max_unsent_bytes // RESERVE_SHARE_DIVISOR
+        if self._unsent_by_principal.get(principal, 0) + size > share:
             return False
         # Small responses are always sent, so a principal can exceed the budget. That must not use up the reserves.
-        reserved = min(self._count_bytes_within_reserves(), unsent - limits.max_unsent_bytes)
-        return reserved + size <= limits.max_append_bytes
-
-    def _count_bytes_within_reserves(self) -> int:
-        return sum(own for own in self._unsent_by_principal.values() if own <= self._reserve_bytes)
+        within_shares = sum(own for own in self._unsent_by_principal.values() if own <= share)
+        return min(within_shares, unsent - limits.max_unsent_bytes) + size <= limits.max_append_bytes
 
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""

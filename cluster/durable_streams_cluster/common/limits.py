@@ -379,7 +379,7 @@ class GrpcLimits:
     unauthenticated_calls: int = 500
     """Concurrent calls without credentials, not counting the first one of each connection."""
     unfinished_bytes: int = 128 * MIB
-    """Total memory for request messages that have not arrived completely."""
+    """Total memory for request messages that have not arrived completely, and separately for those of open calls."""
     keepalive_s: float = 10.0
     keepalive_timeout_s: float = 10.0
     """Keepalive, as in ``PeerLimits`` but longer: clients may be remote, and a dead client blocks nothing."""

@@ -28,6 +28,8 @@ MAX_WIRE_FIELDS = 50_000
 
 An empty submessage takes 2 bytes on the wire and about 50 when parsed, so 16 MiB of them would take 400 MB.
 """
+PARSED_REQUEST_BYTES = 256
+"""Estimated memory of one request in a parsed batch, in addition to its size on the wire, which can be 2 bytes."""
 
 _VARINT, _LENGTH_DELIMITED = 0, 2
 _FIXED_SIZES = {1: 8, 5: 4}

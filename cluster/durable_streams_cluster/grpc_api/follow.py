@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
-from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page, ReadRejected, StreamService
 from durable_streams_cluster.api.live_cursor import LiveCursor
 from durable_streams_cluster.api.validation import BadRequest
@@ -21,7 +20,7 @@ from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Princ
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JITTER_S
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
-from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, MIB, Limits
+from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, MIB
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
 from durable_streams_cluster.grpc_api.errors import encode_error, encode_rejection
@@ -54,15 +53,14 @@ AuthorizeRead = Callable[[pb.FollowStart, Principal], None]
 class FollowRegistry:
     """The registry of this node's open ``Follow`` calls, and the limits that they share."""
 
-    def __init__(self, limits: Limits, metrics: Metrics, budget: ResponseBudget) -> None:
+    def __init__(self, metrics: Metrics, sender: ResponseSender) -> None:
         self._live_readers = metrics.live_readers
         self._live_readers[READER_MODE] = 0
         self._reads = FairCapacity(
             MAX_READS_PER_NODE, f"too many live reads on this node: the limit is {MAX_READS_PER_NODE}"
         )
         self._anonymous_reads = 0
-        self.budget = budget
-        self.sender = ResponseSender(budget, limits.write_timeout_s)
+        self.sender = sender
         self.metrics = metrics
         self.calls: dict[FollowCall, str] = {}
         """The open calls and their peers."""
@@ -161,7 +159,7 @@ class FollowCall:
         self, registry: FollowRegistry, streams: StreamService, caller: Caller, authorize: AuthorizeRead
     ) -> None:
         self._registry = registry
-        self._budget = registry.budget
+        self._budget = registry.sender.budget
         self._principal_name = current_principal.get()
         self._metrics = registry.metrics
         self._streams = streams

@@ -20,7 +20,7 @@ from durable_streams_cluster.api.interface import (
 from durable_streams_cluster.api.prefix_watch import PrefixWatch, create_known_streams_limit
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal
-from durable_streams_cluster.common.errors import ShuttingDown, Unavailable
+from durable_streams_cluster.common.errors import Overloaded, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.common.write_once import WriteOnce
@@ -32,6 +32,7 @@ from durable_streams_cluster.grpc_api.errors import NOT_JOINED, RpcFailure, enco
 from durable_streams_cluster.grpc_api.follow import FollowCall, FollowRegistry
 from durable_streams_cluster.grpc_api.link import SHARD_KEY, LinkCall
 from durable_streams_cluster.grpc_api.link_guard import LinkGuard
+from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_cluster.grpc_api.watch_prefix import WatchPrefixCall
 from durable_streams_cluster.grpc_api.write import Lookup, WriteCall, count_append
 from durable_streams_cluster.routing.calls import NoStreams
@@ -113,7 +114,8 @@ class StreamsHandlers:
         self._metrics = metrics
         self._write_sampler = LatencySampler(metrics.grpc_call_seconds["Write"], metrics.monotonic_ns)
         self.span_factory = span_factory
-        self.follow_registry = FollowRegistry(limits, metrics, budget)
+        self.sender = ResponseSender(budget, limits.write_timeout_s)
+        self.follow_registry = FollowRegistry(metrics, self.sender)
         self.draining = False
         """Whether the node is shutting down and rejects new ``Write`` and ``WatchPrefix`` calls."""
         self._validate_path = codec.create_path_validator(limits)
@@ -230,6 +232,9 @@ class StreamsHandlers:
         result = await self._joined.streams.read(request.path, at, max_bytes, limit=limit)
         if not isinstance(result, Page):
             raise RpcFailure(encode_rejection(result, at))
+        # Reject even a small page. Otherwise a client with many reads on a slow network would be disconnected.
+        if self.budget.is_filled_by_principal:
+            raise Overloaded("too many response bytes are buffered for this principal; retry the read later")
         page = self.budget.admit(result)
         self._metrics.read_bytes += page.size
         return codec.encode_page(page)
@@ -300,7 +305,7 @@ class StreamsHandlers:
         send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
     ) -> None:
         """Serve a ``Write`` call. ``read`` returns the next request batch; any other value means end of input."""
-        call = WriteCall(self, caller, send, self._write_sampler)
+        call = WriteCall(self, caller, send, self._write_sampler, self.sender)
         with self._register(call, caller):
             await call.run(read)
 

@@ -9,6 +9,7 @@ wire format is unchanged.
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -22,7 +23,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
 from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
-from durable_streams_cluster.grpc_api.fields import decode_request
+from durable_streams_cluster.grpc_api.fields import PARSED_REQUEST_BYTES, decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
 from durable_streams_cluster.grpc_api.relay import GrpcRelay, RelayedConnection, current_connection
 from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
@@ -38,8 +39,8 @@ UNAUTHENTICATED_UNSENT_BYTES = 4 * MIB
 SMALL_RESPONSE_BYTES = 4 * KIB
 MAX_PUBLIC_REQUEST_BYTES = 4 * KIB
 """Maximum size of a health or reflection request, which holds one name."""
-PARSED_REQUEST_BYTES = 256
-"""Estimated memory of one request in a parsed batch, in addition to its size on the wire, which can be 2 bytes."""
+SMALL_REQUEST_BYTES = 4 * KIB
+"""Only the number of calls limits the requests of up to this size that open calls hold."""
 STALLED_SEND_S = 0.5
 """gRPC keeps an abandoned response until its connection closes. If a caller without credentials has not read one
 for this long when its call ends, the connection is closed."""
@@ -83,6 +84,10 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             limits.unfinished_bytes // limits.message_bytes + 1,
             "too many requests are arriving slowly; nothing was stored",
         )
+        self._held_requests = FairCapacity(
+            limits.unfinished_bytes, "too many calls with large requests are open; nothing was stored"
+        )
+        """The request bytes of the calls that stay open for as long as their clients choose."""
         self._unauthenticated_calls = 0
         self._unauthenticated_unsent_bytes = 0
         self._handlers: dict[str, _Handler] = {}
@@ -187,12 +192,14 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         if handler.request_streaming:
             return await handler.stream_stream(context.requests(), context)
         request = await self._read_request(context, has_credentials=has_credentials)
-        if handler.response_streaming:
-            return await handler.unary_stream(request, context)
-        response = await handler.unary_unary(request, context)
-        if not method.is_large:
-            return response
-        await self._sender.send(response.ByteSize(), context.write(response))
+        if not (handler.response_streaming or method.is_large):
+            return await handler.unary_unary(request, context)
+        size = request.ByteSize()
+        with self._held_requests.hold(size) if size > SMALL_REQUEST_BYTES else nullcontext():
+            if handler.response_streaming:
+                return await handler.unary_stream(request, context)
+            response = await handler.unary_unary(request, context)
+            await self._sender.send(response.ByteSize(), context.write(response))
         return None
 
     async def _read_request(self, context: "_CallContext", *, has_credentials: bool) -> Any:

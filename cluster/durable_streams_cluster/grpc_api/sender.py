@@ -25,16 +25,16 @@ class ResponseSender:
     """
 
     def __init__(self, budget: ResponseBudget, write_timeout_s: float) -> None:
-        self._budget = budget
+        self.budget = budget
         self._write_timeout_s = write_timeout_s
 
     async def send(self, size: int, write: Awaitable[None]) -> None:
         """Await a write of ``size`` bytes until it completes or fails."""
-        await _Send(self._budget, size, write, self._write_timeout_s, reports_timeout=False).outcome
+        await _Send(self.budget, size, write, self._write_timeout_s, reports_timeout=False).outcome
 
     async def send_with_timeout(self, size: int, write: Awaitable[None]) -> bool:
         """Await a write of ``size`` bytes, and return False if it times out. The call's headers must have been sent."""
-        return await _Send(self._budget, size, write, self._write_timeout_s, reports_timeout=True).outcome
+        return await _Send(self.budget, size, write, self._write_timeout_s, reports_timeout=True).outcome
 
 
 class _Send:

@@ -240,7 +240,7 @@ class GrpcServer:
             disconnects=self._disconnects,
             relay=self._relay,
             large_methods=large_methods,
-            sender=self.streams.follow_registry.sender,
+            sender=self.streams.sender,
         )
         if self._relay is None:
             self.port = await self._serve_directly(call_limits)

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
 
@@ -10,11 +10,13 @@ from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unauthenticated, Unavailable
+from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import WriteOperation, body_size, encode_write_responses
 from durable_streams_cluster.grpc_api.errors import RequestError, RpcFailure, encode_error
-from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, check_fields
+from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, PARSED_REQUEST_BYTES, check_fields
+from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_cluster.grpc_api.write_order import WriteOrder
 from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.outcomes import Appended, Outcome
@@ -36,6 +38,8 @@ MAX_DEFERRED_BYTES = 8 * MIB
 """Maximum size of a call's requests that wait for a lookup or behind one. Above it, reading pauses."""
 MAX_BATCH_RESPONSES = 1000
 """Maximum number of responses in one message."""
+QUEUED_RESPONSE_BYTES = 512
+"""Estimated average memory of a response that has not been sent yet."""
 YIELD_INTERVAL = 100
 """Number of requests that are submitted before yielding to the event loop."""
 
@@ -77,12 +81,21 @@ class WriteCall:
         caller: Caller,
         send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
         sampler: LatencySampler,
+        sender: ResponseSender,
     ) -> None:
         """Initialize the call. ``send`` blocks while flow control applies backpressure."""
         self._handler = handler
         self._caller = caller
         self._send = send
         self._sampler = sampler
+        self._sender = sender
+        self._principal_name = current_principal.get()
+        self._paused_batch_bytes = 0
+        """The memory of the current batch if its submission has had to pause, and otherwise 0."""
+        self._charged_bytes = 0
+        """The bytes that the paused batch and the queued responses add to the response budget."""
+        self._is_discarding = False
+        """Whether submission has stopped. The client treats unanswered requests as not applied and resends them."""
         self._responses: list[tuple[int, Outcome | pb.Error]] = []
         """The request IDs and results that have not been sent yet."""
         self._in_flight = 0
@@ -98,7 +111,7 @@ class WriteCall:
         self._is_input_closed = False
         """Whether the client has finished sending."""
         self._is_stopped = False
-        """Whether submission has stopped. The client treats unanswered requests as not applied and resends them."""
+        """Whether the call ends as soon as the submitted requests are answered. This implies ``_is_discarding``."""
         self._drain_notice_sent: bool | None = None
         """Whether the ``draining`` notice has been sent. None if the call is not draining."""
         self._state_changed = asyncio.Event()
@@ -117,7 +130,7 @@ class WriteCall:
             asyncio.get_running_loop().call_later(DRAIN_TIMEOUT_S, self._stop_submitting)
 
     def _stop_submitting(self) -> None:
-        self._is_stopped = True
+        self._is_stopped = self._is_discarding = True
         self._has_capacity.set()
         self._state_changed.set()
 
@@ -128,12 +141,15 @@ class WriteCall:
             BadRequest: A batch is malformed or exceeds the limits. The requests before it have been answered.
         """
         invalid_batch: BadRequest | None = None
-        async with self._tasks as tasks:
-            read_task = tasks.create_task(self._read_loop(read))
-            await asyncio.wait({read_task, tasks.create_task(self._send_loop())}, return_when=asyncio.FIRST_COMPLETED)
-            if read_task.done():
-                invalid_batch = read_task.result()  # Raises CancelledError if the client has disconnected.
-            read_task.cancel()
+        try:
+            async with self._tasks as tasks:
+                read_task, send_task = tasks.create_task(self._read_loop(read)), tasks.create_task(self._send_loop())
+                await asyncio.wait({read_task, send_task}, return_when=asyncio.FIRST_COMPLETED)
+                if read_task.done():
+                    invalid_batch = read_task.result()  # Raises CancelledError if the client has disconnected.
+                read_task.cancel()
+        finally:
+            self._sender.budget.charge(self._principal_name, -self._charged_bytes)
         if invalid_batch is not None:
             raise invalid_batch
 
@@ -144,8 +160,9 @@ class WriteCall:
             # know the outcome of any request that it has sent.
             while isinstance(batch := await read(), pb.WriteRequestBatch):
                 self._is_submitting = True
-                await self._submit_batch(batch.requests)
-                self._is_submitting = False
+                await self._submit_batch(batch)
+                self._is_submitting, self._paused_batch_bytes = False, 0
+                self._update_charge()
                 del batch  # Release it, because the wait for the next one may be long.
                 if self._is_stopped:
                     self._state_changed.set()
@@ -156,10 +173,10 @@ class WriteCall:
         self._state_changed.set()
         return None
 
-    async def _submit_batch(self, requests: Sequence[pb.WriteRequest]) -> None:
+    async def _submit_batch(self, batch: pb.WriteRequestBatch) -> None:
         handler, caller, sampler, order = self._handler, self._caller, self._sampler, self._order
-        for count, request in enumerate(requests, 1):
-            if self._is_stopped:
+        for count, request in enumerate(batch.requests, 1):
+            if self._is_discarding:
                 return
             try:
                 operation = _get_operation(request)
@@ -183,12 +200,30 @@ class WriteCall:
                     future.add_done_callback(sampler.start())
             if count % YIELD_INTERVAL == 0:
                 await asyncio.sleep(0)
-            while not self._is_stopped and (
+            while not self._is_discarding and (
                 self._in_flight + len(self._responses) > self._max_unanswered
                 or self._deferred_bytes > self._max_deferred_bytes
             ):
-                self._has_capacity.clear()
-                await self._has_capacity.wait()
+                await self._pause(batch)
+
+    async def _pause(self, batch: pb.WriteRequestBatch) -> None:
+        """Wait until requests have been answered. If the budget has no room for the batch, drain the call instead."""
+        if not self._paused_batch_bytes:
+            size = batch.ByteSize() + len(batch.requests) * PARSED_REQUEST_BYTES
+            if not self._sender.budget.can_send(size):
+                self._is_discarding = True
+                self.end()
+                return
+            self._paused_batch_bytes = size
+        self._update_charge()
+        self._has_capacity.clear()
+        await self._has_capacity.wait()
+
+    def _update_charge(self) -> None:
+        """Charge the response budget for the memory that a client can occupy by not reading its responses."""
+        size = self._paused_batch_bytes + len(self._responses) * QUEUED_RESPONSE_BYTES
+        self._sender.budget.charge(self._principal_name, size - self._charged_bytes)
+        self._charged_bytes = size
 
     def _defer(
         self, request: pb.WriteRequest, operation: WriteOperation, command: WriteCommand | Lookup
@@ -244,19 +279,20 @@ class WriteCall:
             while self._responses:  # Responses that arrive during a send are batched into the next message.
                 batch = encode_write_responses(self._responses[:MAX_BATCH_RESPONSES])
                 del self._responses[:MAX_BATCH_RESPONSES]
-                await self._send(self._with_last_stream_ids(batch))
+                self._update_charge()
+                await self._send_batch(batch)
             self._has_capacity.set()
             if self._drain_notice_sent is False:
                 self._drain_notice_sent = True
-                await self._send(self._with_last_stream_ids(pb.WriteResponseBatch(draining=True)))
+                await self._send_batch(pb.WriteResponseBatch(draining=True))
 
-    def _with_last_stream_ids(self, batch: pb.WriteResponseBatch) -> pb.WriteResponseBatch:
+    async def _send_batch(self, batch: pb.WriteResponseBatch) -> None:
         stream_ids = self._handler.last_stream_ids
         if len(stream_ids) == 1:
             batch.last_stream_id = stream_ids[0]
         else:
             batch.last_stream_ids.extend(stream_ids)
-        return batch
+        await self._sender.send(batch.ByteSize(), self._send(batch))
 
 
 def _source(operation: WriteOperation) -> str | None:

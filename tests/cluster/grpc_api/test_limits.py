@@ -95,6 +95,34 @@ async def test_closes_connection_with_unread_response(
         await wait_until(lambda: node.handlers.budget.unsent_bytes == 0)
 
 
+async def test_limits_request_bytes_of_open_calls() -> None:
+    padding = pb.AppendRequest(body=bytes(600 * KIB)).SerializeToString()  # Unknown fields of a TopologyRequest.
+    async with grpc_node(grpc_limits=GrpcLimits(unfinished_bytes=MIB)) as node:
+        first = node.stub.WatchTopology(pb.TopologyRequest.FromString(padding))
+        await first.read()
+        with pytest.raises(grpc.aio.AioRpcError, match="too many calls with large requests"):
+            await node.stub.WatchTopology(pb.TopologyRequest.FromString(padding)).read()
+        await node.stub.WatchTopology(pb.TopologyRequest()).read()
+
+
+async def test_rejects_small_read_of_principal_that_fills_the_budget() -> None:
+    async with (
+        grpc_node(Limits(max_unsent_bytes=MIB), authenticator=make_authenticator()) as node,
+        raw_grpc_connection(node.target) as client,
+    ):
+        await node.world.streams.submit(create("a"))
+        await node.world.streams.submit(append("a", bytes(MIB)))
+        client.send_message(
+            client.open_call(READ, token_metadata("read:a")), pb.ReadRequest(path="a").SerializeToString()
+        )
+        await wait_until(lambda: node.handlers.budget.unsent_bytes > MIB)
+        request = pb.ReadRequest(path="a", offset="now")
+        with pytest.raises(grpc.aio.AioRpcError, match="buffered for this principal"):
+            await node.stub.Read(request, metadata=token_metadata("read:a"))
+        token = tokens.mint(SIGNING_KEY, allow=["read:a"], subject="other")
+        await node.stub.Read(request, metadata=(("authorization", f"Bearer {token}"),))
+
+
 async def test_rejects_invalid_token_before_the_request_arrives() -> None:
     async with secured() as node, raw_grpc_connection(node.target) as client:
         assert await client.status(client.open_call(HEAD, [("authorization", "Bearer forged")])) == UNAUTHENTICATED

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from durable_streams_cluster.api.backpressure import RESERVE_SHARE_DIVISOR, ResponseBudget
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.grpc_api.relay import current_connection
@@ -15,7 +15,6 @@ pytestmark = pytest.mark.loop("virtual")
 
 LIMITS = Limits()
 BUDGET_BYTES, TIMEOUT_S = LIMITS.max_unsent_bytes, LIMITS.write_timeout_s
-RESERVE_BYTES = BUDGET_BYTES // RESERVE_SHARE_DIVISOR
 
 
 async def test_timeout_includes_transfer_time() -> None:
@@ -26,14 +25,14 @@ async def test_timeout_includes_transfer_time() -> None:
 @pytest.mark.parametrize(
     ("principal", "unsent", "is_sent"),
     [
-        ("heavy", {"heavy": BUDGET_BYTES - 1}, True),
-        ("heavy", {"heavy": BUDGET_BYTES}, False),
-        ("light", {"heavy": 2 * BUDGET_BYTES}, True),
-        ("light", dict.fromkeys(map(str, range(RESERVE_SHARE_DIVISOR)), RESERVE_BYTES), False),
-        (None, {None: BUDGET_BYTES}, False),
+        ("heavy", {"heavy": BUDGET_BYTES}, True),
+        ("heavy", {"heavy": 2 * BUDGET_BYTES}, False),
+        ("other", {"heavy": 100 * BUDGET_BYTES, "other": BUDGET_BYTES}, True),
+        ("a", dict.fromkeys("abcd", BUDGET_BYTES), False),
+        (None, {None: 2 * BUDGET_BYTES}, False),
     ],
 )
-async def test_full_budget_disconnects_only_the_principals_that_fill_it(
+async def test_disconnects_only_the_principals_that_exceed_the_budget(
     principal: str | None, unsent: dict[str | None, int], is_sent: bool
 ) -> None:
     budget, connection = ResponseBudget(LIMITS), Mock()

@@ -7,10 +7,14 @@ from typing import Any
 import grpc
 import pytest
 
+from durable_streams_client import Client
+from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.validation import BadRequest
-from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.grpc_api import write
 from durable_streams_cluster.grpc_api.fields import MAX_ITEMS
+from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_cluster.grpc_api.write import MAX_BATCH_RESPONSES, MAX_UNANSWERED, WriteCall
 from durable_streams_cluster.streams.commands import Delete
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -18,6 +22,7 @@ from durable_streams_proto.v1 import streams_pb2 as pb
 from tests.cluster.gateway.fake_channel import ANONYMOUS
 from tests.cluster.grpc_api.harness import GrpcNode, append_request, grpc_node, read_responses
 from tests.cluster.http_server.harness import wait_until
+from tests.support.raw_grpc import raw_grpc_connection
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=40, tasks_end_within_s=20)
 
@@ -38,6 +43,31 @@ async def test_huge_batch_is_throttled_by_slow_reader() -> None:
             message = await call.read()
             assert len(message.responses) <= MAX_BATCH_RESPONSES
             received += len(message.responses)
+
+
+async def test_charges_paused_batch_and_unread_responses() -> None:
+    batch = pb.WriteRequestBatch(requests=[pb.WriteRequest()] * 2 * MAX_UNANSWERED)
+    batch.requests.append(append_request(1, bytes(4 * MIB)))
+    async with grpc_node(Limits()) as node:
+        budget = node.handlers.budget
+        async with raw_grpc_connection(node.target) as client:
+            call = client.open_call("/durable_streams.v1.Streams/Write")
+            await client.send_large_message(call, batch.SerializeToString())
+            await wait_until(lambda: budget.unsent_bytes > 7 * MIB)
+        await wait_until(lambda: budget.unsent_bytes == 0)
+
+
+async def test_client_resends_rest_of_batch_that_does_not_fit_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    bodies = [b"%d;" % number for number in range(10)]
+    async with grpc_node() as node:
+        await node.create()
+        with monkeypatch.context() as patch:
+            patch.setattr(write, "MAX_UNANSWERED", 5)
+            patch.setattr(node.handlers.budget, "can_send", lambda _: False)
+            async with Client(node.target) as writer:
+                await asyncio.gather(*map(writer.stream("s", content_type="text/plain").append, bodies))
+        assert node.world.metrics.grpc_calls["Write", "OK"] >= 1
+        assert b"".join((await node.read()).bodies) == b"".join(bodies)
 
 
 async def wait_for_write_call(node: GrpcNode) -> Any:
@@ -141,7 +171,9 @@ async def test_reports_deferred_validation_error() -> None:
     async def read() -> object:
         return next(incoming)
 
-    write_call = WriteCall(handler, ANONYMOUS, send, Metrics().commit_sampler)
+    write_call = WriteCall(
+        handler, ANONYMOUS, send, Metrics().commit_sampler, ResponseSender(ResponseBudget(Limits()), 30)
+    )
     run_task = asyncio.ensure_future(write_call.run(read))
     await wait_until(lambda: write_call._in_flight == 1)
     future.set_result(BadRequest("body", "is not an event"))
