@@ -266,10 +266,16 @@ class LocalSubscriptions:
         """Check that a worker token is for the current lease, and charge one request to the credential behind it."""
         generation = await self._token_generation(name, token)
         subscription = self._service.index.by_name.get(name)
-        if subscription is None or subscription.definition is None or not _is_leased(subscription, generation):
-            subscription = await self._service.get(name)  # The local state may be stale.
+        if subscription is not None and subscription.definition is not None:
+            # The local state may be stale, so only a linearizable read may lead to a rejection.
+            with suppress(SubscriptionError):
+                await self._admit_worker(subscription, generation)
+                return
+        await self._admit_worker(await self._service.get(name), generation)
+
+    async def _admit_worker(self, subscription: IndexedSubscription, generation: int) -> None:
         definition, wake = subscription.checked_definition, subscription.lease.wake
-        if wake is None or not _is_leased(subscription, generation):
+        if wake is None or subscription.lease.generation != generation:
             raise leases.fenced(subscription.lease)
         await self._check_worker(subscription)
         if (principal := await self._authorizer.resolve(wake.claimant or definition.credential)) is not None:
@@ -353,7 +359,3 @@ class LocalSubscriptions:
         except Unavailable:  # Nothing is delivered until the keys of the credential's issuer can be loaded.
             return "failed"
         return "failed" if subscription.last_error is not None else "active"
-
-
-def _is_leased(subscription: IndexedSubscription, generation: int) -> bool:
-    return subscription.lease.wake is not None and subscription.lease.generation == generation

@@ -440,3 +440,23 @@ async def test_reports_backlog_with_bounded_lookups(monkeypatch: pytest.MonkeyPa
 
         await node.ack(await node.claim())
         assert (await node.request("read"))[1]["backlog"] == {"streams": 0, "bytes": 0, "truncated": False}
+
+
+async def test_accepts_worker_token_on_replica_that_has_not_applied_the_claim(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a claim keeps the wake's generation, so the replica trusted its state and fenced the holder."""
+    async with subscription_node() as node:
+        await node.write("wake")
+        await node.request("create", body=pull_spec())
+        await node.write("a/1", 1)
+        await asyncio.sleep(0.5)
+        subscription = node.index.by_name["sub"]
+        unclaimed = subscription.lease
+        grant = await node.claim()
+        claimed, subscription.lease = subscription.lease, unclaimed
+        assert claimed.generation == unclaimed.generation
+
+        async def apply_claim(_path: str) -> None:
+            subscription.lease = claimed
+
+        monkeypatch.setattr(node.streams, "head", apply_claim)  # The linearizable read.
+        await node.api.verify_token("sub", grant["token"])
