@@ -13,7 +13,6 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import (
     Page,
     StreamInfo,
-    StreamService,
     check_json_append,
     resolve_fork_content_type,
 )
@@ -39,6 +38,7 @@ from durable_streams_cluster.routing.calls import NoStreams
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.routing.router import Router
+from durable_streams_cluster.routing.shard_service import ShardService
 from durable_streams_cluster.service import prefixes
 from durable_streams_cluster.streams.commands import Append, Create, Fork, WriteCommand
 from durable_streams_cluster.streams.user_metadata import parse_compaction_request
@@ -76,7 +76,7 @@ class TopologySource(Protocol):
 class StreamsBackend:
     """The services behind the ``Streams`` RPCs, available once the node has joined a cluster."""
 
-    streams: StreamService
+    streams: Router | ShardService
     topology: TopologySource
     links: LinkServer | None
     """The server of the gateways' links. None on a gateway."""
@@ -273,7 +273,7 @@ class StreamsHandlers:
         await accept(deployment)
         if shard == ANY_SHARD:
             calls = ControlHandlers(backend.control_services, caller.principal)
-            call = LinkCall(backend.links, cast("StreamService", NoStreams()), calls, read, send)
+            call = LinkCall(backend.links, cast("ShardService", NoStreams()), calls, read, send)
         else:
             guard = LinkGuard(shards[shard], self._validate_path, self._limits, self._metrics)
             call = LinkCall(backend.links, guard, None, read, send)

@@ -4,11 +4,11 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 
-from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.grpc_api.control_link import ControlHandlers
 from durable_streams_cluster.routing.channel import MAX_FRAME_BYTES, Receiver
 from durable_streams_cluster.routing.link_server import LinkServer
+from durable_streams_cluster.routing.shard_service import ShardService
 from durable_streams_proto.v1 import streams_pb2 as pb
 
 SHARD_KEY = "ds-shard"
@@ -110,7 +110,7 @@ class LinkCall:
     """The node's end of one ``Link`` call."""
 
     def __init__(
-        self, server: LinkServer, streams: StreamService, calls: ControlHandlers | None, read: Read, write: Write
+        self, server: LinkServer, streams: ShardService, calls: ControlHandlers | None, read: Read, write: Write
     ) -> None:
         self._channel = GrpcChannel(read, write)
         self._calls = calls

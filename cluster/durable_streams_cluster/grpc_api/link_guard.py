@@ -19,7 +19,6 @@ from durable_streams_cluster.api.interface import (
     ReadRejected,
     ReadStart,
     StreamInfo,
-    StreamService,
     Tail,
     Watch,
 )
@@ -27,8 +26,11 @@ from durable_streams_cluster.api.validation import MAX_READ_COUNT, BadRequest, v
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.grpc_api import codec
 from durable_streams_cluster.grpc_api.write import count_append
+from durable_streams_cluster.routing.shard_service import ShardService
+from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.streams.commands import (
     Append,
+    CloseSession,
     Create,
     Delete,
     RenewLease,
@@ -42,15 +44,16 @@ from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 
 MAX_OWNER_CHARS = 2000
 """Maximum length of an owner: a token's issuer and subject, or the name of an entry in the auth file."""
+MAX_SESSION_ID = 2**63 - 1
 
 _NODE_ONLY = "has a field that only a node may set"
 
 
 class LinkGuard:
-    """The ``StreamService`` of a gateway's link. Every method raises BadRequest for an invalid request."""
+    """The ``ShardService`` of a gateway's link. Every method raises BadRequest for an invalid request."""
 
     def __init__(
-        self, streams: StreamService, validate_path: Callable[[str], str], limits: Limits, metrics: Metrics
+        self, streams: ShardService, validate_path: Callable[[str], str], limits: Limits, metrics: Metrics
     ) -> None:
         self._streams = streams
         self._validate_path = validate_path
@@ -76,6 +79,10 @@ class LinkGuard:
 
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Validate and submit a write. Count it if it is an append that stores data."""
+        if (tag := command.session) is not None:
+            if tag.previous is not None:
+                raise BadRequest("command", _NODE_ONLY)
+            validate_integer(tag.session_id, "session.session_id", MAX_SESSION_ID)
         if type(command) is not Append:
             self._check_other(command)
             return self._streams.submit(command)
@@ -103,6 +110,11 @@ class LinkGuard:
             future.add_done_callback(self._sampler.start())
         return future
 
+    async def close_session(self, command: CloseSession) -> Session | None:
+        """Close the gateway's session."""
+        validate_integer(command.session_id, "session_id", MAX_SESSION_ID)
+        return await self._streams.close_session(command)
+
     def _check_other(self, command: WriteCommand) -> None:
         properties, check = validation.validate_write_command(command), self._checks.get(type(command))
         if check is None:
@@ -121,6 +133,7 @@ class LinkGuard:
         validation.check_single_expiry(command.ttl_s, command.expires_at_ms, "ttl_s", "expires_at_ms")
         if len(command.owner or "") > MAX_OWNER_CHARS:
             raise BadRequest("owner", f"is longer than {MAX_OWNER_CHARS} characters")
+        validate_integer(command.intent_id or 0, "intent_id")
         if (fork := command.fork) is not None:
             validation.validate_path(fork.source, "fork.source", self._limits.max_path_bytes)
             validate_integer(fork.sub_offset, "fork.sub_offset")

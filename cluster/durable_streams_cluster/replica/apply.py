@@ -42,12 +42,12 @@ class Applier(Generic[W]):
         self._store = store
         self._levels = levels
         self._proposals = proposals
-        self.sessions = Sessions(store.sessions())
+        self.sessions = Sessions(store.sessions(), store.applied.evicted_session_index)
         self.hashes = StateHasher()
 
-    def reset(self, sessions: dict[int, Session]) -> None:
+    def reset(self, sessions: dict[int, Session], evicted_session_index: int) -> None:
         """Reset the sessions and hashes after a snapshot has replaced the state."""
-        self.sessions = Sessions(sessions)
+        self.sessions = Sessions(sessions, evicted_session_index)
         self.hashes = StateHasher()
 
     def apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> int:
@@ -75,9 +75,16 @@ class Applier(Generic[W]):
             applied_count += 1
             if len(effects.batch.ops) > MAX_KEYS_PER_STEP or expensive_count >= MAX_EXPENSIVE_COMMANDS_PER_STEP:
                 break
-        newest, sessions = entries[applied_count - 1], self.sessions.take_changes()
-        level = self._levels.applied
-        self._store.finish(effects.batch, newest.index, newest.term, newest.cluster_ms, sessions, level)
+        newest = entries[applied_count - 1]
+        self._store.finish(
+            effects.batch,
+            newest.index,
+            newest.term,
+            newest.cluster_ms,
+            self.sessions.take_changes(),
+            self._levels.applied,
+            self.sessions.evicted_index,
+        )
         effects.appended = self._store.staged_records
         return applied_count
 
@@ -86,6 +93,7 @@ class Applier(Generic[W]):
         expensive_count = 0
         store, stamp = self._store, Stamp(entry.cluster_ms, entry.wall_ms)
         proposals = self.sessions.deduplicate(decode_proposals(entry.data), entry.index)
+        proposals, fenced = self.sessions.fence(proposals)
         outcomes: list[Outcome | RetryableRejection] = []
         entry_writes: list[Write] = []
         writes: Sequence[Write]
@@ -106,6 +114,10 @@ class Applier(Generic[W]):
                 expensive_count += is_expensive_to_apply(group)
             store.stage(effects.batch, writes)
             entry_writes += writes
+        self.sessions.record(proposals, outcomes, entry.index)
+        for proposal, rejection in fenced:
+            proposals.append(proposal)
+            outcomes.append(rejection)
         self.hashes.update(outcomes, entry_writes)
         local = self._proposals
         for proposal, outcome in zip(proposals, outcomes, strict=True):

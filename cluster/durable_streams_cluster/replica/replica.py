@@ -420,7 +420,7 @@ class Replica(Generic[W, R]):
             return
         self._snapshots.receiver.install(effects.batch, snapshot)
         self.store.switch_epoch(snapshot.applied, snapshot.epoch)
-        self._applier.reset(snapshot.sessions)
+        self._applier.reset(snapshot.sessions, snapshot.applied.evicted_session_index)
         if snapshot.applied.feature_level > self.levels.applied:
             self.levels.applied = snapshot.applied.feature_level
             effects.events.append(FeatureLevelApplied(snapshot.applied.feature_level))

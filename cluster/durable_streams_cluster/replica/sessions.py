@@ -1,42 +1,83 @@
-"""Deduplication of proposals, so that a command that is proposed twice is applied once.
+"""The session table, which makes a write take effect once although it is sent repeatedly (Raft thesis, section 6.3).
 
-The node that receives a write (its origin) assigns a sequence number, and re-proposes the write to each new leader
-until it is applied. A leader may reject some writes, so a number can be applied after a higher one. A session therefore
-records the holes below its highest number. Sessions change only through the log, so they are identical on all replicas.
+Sessions change only through the log, so they are identical on all replicas. Nodes and routers each have one.
 
-The highest number alone is not enough. Suppose that write 4 is rejected for overload, write 5 is applied, and the
-rejection is lost with its connection. The retransmitted write 4 would be treated as a duplicate and never be resolved.
+A node assigns a sequence number to each write that it proposes, and is called the write's origin. It re-proposes the
+write to each new leader until it is applied. A leader may reject some writes, so a number can be applied after a higher
+one. A session therefore records the holes below its highest number. The highest number alone is not enough. Suppose
+that write 4 is rejected for overload, write 5 is applied, and the rejection is lost with its connection. The
+retransmitted write 4 would be treated as a duplicate and never be resolved.
+
+A router has no replica from which it could learn the outcomes of its writes. Its session therefore also keeps each
+outcome until the router acknowledges it. A router that has lost some replies closes its session, reads the outcomes,
+and resends the remaining writes in a new session (``routing.write_queue``). A closed session accepts no further write.
 """
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from itertools import takewhile
 
 from durable_streams_cluster.common.ids import Index
-from durable_streams_cluster.storage.codecs import Proposal, Session
+from durable_streams_cluster.storage.codecs import Proposal, Session, encode_outcome
+from durable_streams_cluster.streams.commands import CloseSession, SessionTag
+from durable_streams_cluster.streams.outcomes import (
+    Appended,
+    Deleted,
+    ForkStarted,
+    IntentStored,
+    Outcome,
+    RetryableRejection,
+    SessionEnded,
+    UnpinQueued,
+)
 
-MAX_ORIGINS = 1024
-"""Maximum number of sessions. The origin that wrote least recently is evicted first."""
+MAX_SESSIONS = 4096
+"""Maximum number of sessions. The one that was used least recently is evicted first."""
 MAX_HOLES = 1024
 """Maximum number of holes per origin. Older holes count as applied, since no origin reorders its writes that far."""
+MAX_OUTCOMES = 40_000
+"""Maximum number of outcomes in all sessions: twice the writes that one router can have in flight.
+
+The outcome of an append has about 20 bytes, and no outcome has more than 400.
+"""
 
 
 class _MutableSession:
     """A mutable copy of a ``Session``, which avoids an allocation per command."""
 
-    __slots__ = ("index", "max_sequence", "missing")
+    __slots__ = ("index", "is_closed", "max_sequence", "missing", "outcomes")
 
     def __init__(self, session: Session) -> None:
-        self.index, self.max_sequence, self.missing = session.index, session.max_sequence, session.missing
+        self.index = session.index
+        self.max_sequence = session.max_sequence
+        self.missing = session.missing
+        self.outcomes = dict(session.outcomes)
+        self.is_closed = session.is_closed
+
+    def freeze(self) -> Session:
+        """Return the session in its stored form."""
+        return Session(self.index, self.max_sequence, self.missing, dict(self.outcomes), self.is_closed)
 
 
 class Sessions:
-    """The table of applied sequence numbers, by origin."""
+    """The sessions of nodes and routers, by ID.
 
-    def __init__(self, stored: dict[int, Session]) -> None:
-        """Create the table from the ``stored`` sessions, which are keyed by the origin's run ID."""
+    For each log entry, call ``deduplicate`` and ``fence``, apply the remaining commands, and then call ``record``.
+
+    Attributes:
+        evicted_index: The highest index at which an evicted session was used. A session that began before this index
+            and is not in the table may have been evicted. Any other missing session is new.
+    """
+
+    def __init__(self, stored: dict[int, Session], evicted_index: int = 0) -> None:
+        """Create the table from the ``stored`` sessions. The ID of a node's session is its run ID."""
         by_age = sorted(stored.items(), key=lambda item: item[1].index)
-        self._sessions = OrderedDict((origin, _MutableSession(session)) for origin, session in by_age)
+        self._sessions = OrderedDict((session_id, _MutableSession(session)) for session_id, session in by_age)
+        self._outcome_count = sum(len(session.outcomes) for session in stored.values())
         self._changed: set[int] = set()
+        self.evicted_index = evicted_index
+
+    # ----------------------------------------------------------------------------------------------------------- nodes
 
     def deduplicate(self, proposals: list[Proposal], index: Index) -> list[Proposal]:
         """Return the proposals of log entry ``index`` that have not been applied yet, and mark them as applied."""
@@ -64,36 +105,129 @@ class Sessions:
         """Record that the command was applied as part of log entry ``index``."""
         if not sequence:
             return
-        session = self._sessions.get(origin)
-        if session is None or session.index != index:  # Otherwise it is already the newest and marked as changed.
-            session = self._sessions.pop(origin) if session is not None else _MutableSession(Session(index, 0))
-            self._sessions[origin] = session
-            session.index = index
-            self._changed.add(origin)
+        session = self._use(origin, index)
         if sequence == session.max_sequence + 1:
             session.max_sequence = sequence
         elif sequence > session.max_sequence:
             skipped = range(max(session.max_sequence + 1, sequence - MAX_HOLES), sequence)
-            session.max_sequence, session.missing = sequence, (*session.missing, *skipped)[-MAX_HOLES:]
+            session.max_sequence = sequence
+            session.missing = (*session.missing, *skipped)[-MAX_HOLES:]
         else:
             session.missing = tuple(hole for hole in session.missing if hole != sequence)
-        if len(self._sessions) > MAX_ORIGINS:
-            self._evict_oldest()
+
+    # --------------------------------------------------------------------------------------------------------- routers
+
+    def fence(self, proposals: list[Proposal]) -> tuple[list[Proposal], list[tuple[Proposal, SessionEnded]]]:
+        """Return the proposals that may be applied, and those whose session has ended with their outcomes."""
+        admitted = []
+        fenced = []
+        open_id = None  # An entry usually holds consecutive writes of one session, which need only one check.
+        for proposal in proposals:
+            tag: SessionTag | None = getattr(proposal.command, "session", None)
+            while tag is not None and (tag.session_id == open_id or self._is_open(tag)):
+                open_id = tag.session_id
+                tag = tag.previous
+            if tag is None:
+                admitted.append(proposal)
+            else:
+                fenced.append((proposal, SessionEnded(tag.session_id)))
+        return admitted, fenced
+
+    def record(self, proposals: list[Proposal], outcomes: Sequence[Outcome | RetryableRejection], index: Index) -> None:
+        """Store the outcomes of the routed writes of log entry ``index``, close sessions, and enforce the limits."""
+        for proposal, outcome in zip(proposals, outcomes, strict=True):
+            command = proposal.command
+            tag: SessionTag | None = getattr(command, "session", None)
+            if tag is not None:
+                self._record_outcome(tag, outcome, index)
+            elif type(command) is CloseSession and not self._may_be_evicted(command.session_id, command.start_index):
+                self._use(command.session_id, index).is_closed = True
+        while len(self._sessions) > MAX_SESSIONS:
+            self._evict(self._find_oldest())
+        while self._outcome_count > MAX_OUTCOMES:
+            self._evict(self._find_oldest_with_outcomes())
+
+    def _is_open(self, tag: SessionTag) -> bool:
+        session = self._sessions.get(tag.session_id)
+        if session is None:
+            return not self._may_be_evicted(tag.session_id, tag.start_index)
+        return not session.is_closed
+
+    def _may_be_evicted(self, session_id: int, start_index: int) -> bool:
+        return session_id not in self._sessions and start_index < self.evicted_index
+
+    def _record_outcome(self, tag: SessionTag | None, outcome: Outcome | RetryableRejection, index: Index) -> None:
+        """Store an outcome in the session of each router that the write has passed."""
+        if type(outcome) is Appended:
+            encoded = encode_outcome(outcome)
+        elif isinstance(outcome, RetryableRejection):
+            return  # The write has had no effect, so its router may resend it.
+        else:
+            encoded = encode_outcome(_without_paths(outcome))
+        while tag is not None:
+            session = self._sessions.get(tag.session_id)
+            if session is None or session.index != index:
+                session = self._use(tag.session_id, index)
+            if tag.acknowledged_upto:
+                self._forget_acknowledged(session, tag)
+            if tag.write_id not in session.outcomes:
+                session.outcomes[tag.write_id] = encoded
+                self._outcome_count += 1
+            tag = tag.previous
+
+    def _forget_acknowledged(self, session: _MutableSession, tag: SessionTag) -> None:
+        unacknowledged = frozenset(tag.unacknowledged)
+        remaining = {
+            write_id: outcome
+            for write_id, outcome in session.outcomes.items()
+            if write_id > tag.acknowledged_upto or write_id in unacknowledged
+        }
+        self._outcome_count -= len(session.outcomes) - len(remaining)
+        session.outcomes = remaining
+
+    # ----------------------------------------------------------------------------------------------------------- table
 
     def take_changes(self) -> dict[int, Session | None]:
         """Return the sessions that changed since the last call. An evicted session maps to None."""
         changes: dict[int, Session | None] = {}
-        for origin in sorted(self._changed):
-            session = self._sessions.get(origin)
-            changes[origin] = Session(session.index, session.max_sequence, session.missing) if session else None
+        for session_id in sorted(self._changed):
+            session = self._sessions.get(session_id)
+            changes[session_id] = session.freeze() if session is not None else None
         self._changed.clear()
         return changes
 
-    def _evict_oldest(self) -> None:
+    def _use(self, session_id: int, index: Index) -> _MutableSession:
+        """Return a session, which is created if necessary, and mark it as changed and as the most recently used."""
+        session = self._sessions.pop(session_id, None) or _MutableSession(Session(index, 0))
+        self._sessions[session_id] = session
+        session.index = index
+        self._changed.add(session_id)
+        return session
+
+    def _find_oldest(self) -> int:
         oldest = next(iter(self._sessions.values())).index
-        # Break ties by origin, so that all replicas evict the same session. A restarted replica does not know the order
-        # of the origins within one entry.
+        # Break ties by ID, so that all replicas evict the same session. A restarted replica does not know the order of
+        # the sessions within one entry.
         tied = takewhile(lambda item: item[1].index == oldest, self._sessions.items())
-        origin = min(origin for origin, _ in tied)
-        del self._sessions[origin]
-        self._changed.add(origin)
+        return min(session_id for session_id, _ in tied)
+
+    def _find_oldest_with_outcomes(self) -> int:
+        _, oldest_id = min((session.index, key) for key, session in self._sessions.items() if session.outcomes)
+        return oldest_id
+
+    def _evict(self, session_id: int) -> None:
+        session = self._sessions.pop(session_id)
+        self._outcome_count -= len(session.outcomes)
+        self._changed.add(session_id)
+        self.evicted_index = max(self.evicted_index, session.index)
+
+
+def _without_paths(outcome: Outcome) -> Outcome:
+    """Return the part of an outcome that a router needs. A session must not keep the path of an erased stream."""
+    match outcome:
+        case UnpinQueued():
+            return Deleted(soft=False)
+        case IntentStored(pin):
+            return ForkStarted(pin.fork_ref.id)
+        case _:
+            return outcome

@@ -50,7 +50,7 @@ append, and on a slow network a second copy would only delay the first.
 """
 SWEEP_KEYS = 64
 """Number of keys that garbage collection examines in one step."""
-MAX_METADATA_KEYS = 4096
+MAX_METADATA_KEYS = 8192
 """Maximum number of group metadata keys (mostly sessions) in a snapshot. They stay in memory until it is complete."""
 
 

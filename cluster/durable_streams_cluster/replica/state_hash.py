@@ -23,7 +23,7 @@ from durable_streams_cluster.streams.view import Write
 
 WINDOW_ENTRIES = 64
 """Number of entries per hash."""
-ENCODING_VERSION = 15
+ENCODING_VERSION = 16
 """Version of the hashed data. Increment it whenever the writes of a command change.
 
 2: consecutive appends are one write. 3: streams have owners. 4: streams have a compacted prefix. 5: the extent of forks
@@ -31,7 +31,7 @@ is tracked. 6: a majority decides which replica is corrupt. 7: the state machine
 8: the results of an entry form two flat lists. 9: a producer state holds distances instead of positions.
 10: records have a wall time, and streams have a creation time and user metadata. 11: streams have writer leases.
 12: the group state counts streams. 13: a group is a shard that owns slots, and forks may span shards.
-14: records may be packed. 15: data may be in a bucket.
+14: records may be packed. 15: data may be in a bucket. 16: routers have sessions.
 """
 MAX_RETAINED_HASHES = 64
 """Number of recent hashes retained for comparison. A follower rarely lags by more windows than this."""

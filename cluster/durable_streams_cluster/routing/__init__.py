@@ -3,9 +3,9 @@
 Modules:
     sharded_node: The wiring of all of the following on one node of a sharded deployment.
     router: The stream service over all shards.
-    shard_client: The stream service of one remote shard.
+    shard_service, shard_client: The interface of one shard, and its implementation for a remote shard.
     connector: The choice of the member to connect to.
-    write_queue: The admission, order and timeouts of a shard client's writes.
+    write_queue: The admission, order and timeouts of a shard client's writes, and their resolution after a failover.
     read_coalescer: The sharing of identical concurrent reads.
     tailer, tail_cache: One live read per stream, shared by all local readers.
     calls: The handlers of calls, and calls between shards.

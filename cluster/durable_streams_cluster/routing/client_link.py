@@ -39,7 +39,7 @@ from durable_streams_cluster.streams.offsets import Offset
 SUSPECT_AFTER_S = 1.5
 """Silence after which the client sends no further write on a link, and looks for a new leader."""
 DEAD_AFTER_S = 5.0
-"""Silence after which a link is closed, leaving its writes with unknown outcomes. It is longer than an election."""
+"""Silence after which a link is closed. It is longer than an election."""
 
 _decoder = msgspec.msgpack.Decoder(list[ServerMessage])
 

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, ShuttingDown, Unavailable
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import MIB
@@ -19,9 +18,11 @@ from durable_streams_cluster.routing.messages import (
     Read,
     ReadLastStreamId,
     Request,
+    ResolveWrites,
     WaitForChanges,
     encode_reply,
 )
+from durable_streams_cluster.routing.shard_service import ShardService
 
 MAX_REQUESTS = 40_000
 """Maximum number of open live reads on a link. The same limit applies separately to its other reads and calls.
@@ -31,7 +32,7 @@ Live reads stay open, so under a shared limit they could exclude all other reque
 MAX_SMALL_REPLY_BYTES = 16 * MIB
 """Maximum size of the small replies that are queued on a link. Above it, the node closes the link.
 
-Closing a link leaves its writes with unknown outcomes, so the node applies backpressure from half of this limit. It
+Closing a link interrupts all of its requests, so the node applies backpressure from half of this limit. It
 rejects the reads that have small replies. It delays the reply to a call instead, because it may have had an effect.
 """
 
@@ -40,7 +41,7 @@ class RequestExecutor:
     """The owner of one link's open requests."""
 
     def __init__(
-        self, streams: StreamService, calls: CallExecutor, throttle: ReplyThrottle, drain: Callable[[], None]
+        self, streams: ShardService, calls: CallExecutor, throttle: ReplyThrottle, drain: Callable[[], None]
     ) -> None:
         """Create the executor. It calls ``drain`` if a read fails because the node is shutting down."""
         self._link = throttle.link
@@ -121,6 +122,9 @@ class RequestExecutor:
             case WaitForChanges():
                 (shard,) = streams.prefix_shards(request.prefix)
                 result = await shard.wait_for_changes(request.after)
+            case ResolveWrites():
+                # The client's writes wait for this reply, so it is exempt from backpressure.
+                return encode_reply(request.id, await streams.close_session(request.command))
             case Follow():
                 result = await follow_stream(request, streams, self._throttle)
             case Call():

@@ -8,7 +8,6 @@ from contextlib import suppress
 import msgspec
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.routing.calls import CallTable
 from durable_streams_cluster.routing.channel import Channel
@@ -18,6 +17,7 @@ from durable_streams_cluster.routing.link_replies import ReplyThrottle
 from durable_streams_cluster.routing.link_requests import RequestExecutor
 from durable_streams_cluster.routing.link_writes import UseTraceParent, WriteSubmitter
 from durable_streams_cluster.routing.messages import Cancel, ClientMessage, Credit, Hello, Request, ShardStatus, encode
+from durable_streams_cluster.routing.shard_service import ShardService
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 log = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class LinkServer:
         self.links: dict[ServerLink, None] = {}
         self._is_draining = False
 
-    def accept(self, channel: Channel, streams: StreamService, calls: CallTable | None = None) -> "ServerLink":
+    def accept(self, channel: Channel, streams: ShardService, calls: CallTable | None = None) -> "ServerLink":
         """Serve a link until it closes. The client is trusted: it may do whatever ``streams`` and ``calls`` allow."""
         link = ServerLink(channel, self, streams, calls)
         self.links[link] = None
@@ -80,7 +80,7 @@ class LinkServer:
 class ServerLink(Endpoint[ClientMessage]):
     """The server end of one link. It dispatches the client's messages, and reports the shard's status."""
 
-    def __init__(self, channel: Channel, server: LinkServer, streams: StreamService, calls: CallTable | None) -> None:
+    def __init__(self, channel: Channel, server: LinkServer, streams: ShardService, calls: CallTable | None) -> None:
         super().__init__(channel, _decoder, server.limits.write_timeout_s)
         self._server = server
         self.shard: int | None = None

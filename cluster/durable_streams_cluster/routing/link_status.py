@@ -21,4 +21,5 @@ def member_status(
         last_stream_id=local.last_stream_id(""),
         is_available=leader is not None and not (is_starting or group.is_isolated or group.has_failed),
         term=group.term,
+        applied_index=group.view.applied.index,
     )

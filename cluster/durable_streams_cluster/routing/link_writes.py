@@ -1,6 +1,6 @@
 """Submission of the writes that arrive on a link, and the drain that ends it.
 
-A drain moves a client to another link without leaving a write with an unknown outcome:
+A drain gives every write a definite result, even if the client can reach no other member:
 
 1. The node sends ``Draining``. It still submits the writes that arrive within ``DRAIN_TIMEOUT_S``.
 2. The node ignores all later writes, and sends the results of those that it has submitted.

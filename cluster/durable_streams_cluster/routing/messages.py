@@ -38,9 +38,10 @@ from durable_streams_cluster.common.errors import (
 )
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MIB
-from durable_streams_cluster.streams.commands import WriteCommand
+from durable_streams_cluster.storage.codecs import Session
+from durable_streams_cluster.streams.commands import CloseSession, WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import Outcome
+from durable_streams_cluster.streams.outcomes import Outcome, SessionEnded
 
 STREAM_WINDOW_BYTES = MIB
 """The flow control window of a streaming call: the cost of unconsumed items at which the server pauses it."""
@@ -170,7 +171,15 @@ class WaitForChanges(_Message, frozen=True, tag=11):
     principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
-Request = Read | Head | ListStreams | Follow | Call | ReadLastStreamId | WaitForChanges
+class ResolveWrites(_Message, frozen=True, tag=12):
+    """A request to close the client's session. The result is that of ``ShardService.close_session``."""
+
+    id: int
+    command: CloseSession
+    principal: None = None
+
+
+Request = Read | Head | ListStreams | Follow | Call | ReadLastStreamId | WaitForChanges | ResolveWrites
 ClientMessage = Hello | Write | Request | Credit | Cancel
 
 # ---------------------------------------------------------------------------------------------------- server to client
@@ -187,6 +196,8 @@ class ShardStatus(_Message, frozen=True, tag=32):
     """Whether the member knows a leader and serves requests."""
     term: int = 0
     """The member's Raft term. Of two statuses, the one with the higher term is newer."""
+    applied_index: int = 0
+    """The index of the last log entry that the member has applied."""
 
 
 class WriteReply(_Message, frozen=True, tag=33):
@@ -242,7 +253,7 @@ class _Failure(_Message, frozen=True):
 encode = msgspec.msgpack.Encoder().encode
 
 _READ_RESULT_TYPES = (*get_args(ReadRejected), Page, StreamInfo, Listing, ListingChanges, int)
-_RESULT_TYPES = (*get_args(Outcome), *_READ_RESULT_TYPES, bytes, type(None), _Failure)
+_RESULT_TYPES = (*get_args(Outcome), SessionEnded, *_READ_RESULT_TYPES, Session, bytes, type(None), _Failure)
 _RESULT_DECODERS = {kind.__name__: msgspec.msgpack.Decoder(kind).decode for kind in _RESULT_TYPES}
 _ERROR_TYPES: dict[str, Any] = {
     kind.__name__: kind

@@ -14,7 +14,6 @@ from durable_streams_cluster.api.interface import (
     ReadRejected,
     ReadStart,
     StreamInfo,
-    StreamService,
     Watch,
 )
 from durable_streams_cluster.common.errors import Unavailable
@@ -22,6 +21,7 @@ from durable_streams_cluster.common.limits import MAX_LISTING_BYTES
 from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.routing.listing import merge_listings
+from durable_streams_cluster.routing.shard_service import ShardService
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
@@ -43,17 +43,17 @@ class Router:
         shards: The service of each shard, by shard number. On a node, that of its own shard is the local service.
     """
 
-    def __init__(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
+    def __init__(self, slots: SlotMap, shards: Sequence[ShardService]) -> None:
         self._merge_permits = WorkQueue(MAX_MERGES)
         self.assign(slots, shards)
 
-    def assign(self, slots: SlotMap, shards: Sequence[StreamService]) -> None:
+    def assign(self, slots: SlotMap, shards: Sequence[ShardService]) -> None:
         """Replace the slot map and the services. Writes keep their order only if the old services send no more."""
         if len(shards) != slots.shard_count:
             raise ValueError(f"cannot route to {slots.shard_count} shards with {len(shards)} stream services")
         self.slots = slots
         self.shards = shards
-        self._routes = PathCache[str, StreamService](lambda path: shards[slots.shard_of(path)])
+        self._routes = PathCache[str, ShardService](lambda path: shards[slots.shard_of(path)])
 
     def last_stream_id(self, path: str) -> int:
         """Return the highest stream ID known here for the shard of ``path``."""
@@ -106,7 +106,7 @@ class Router:
         has_routing_key = "/-/" in f"/{prefix}"
         return has_routing_key or len(self.shards) == 1
 
-    def _is_owner(self, shard: StreamService, path: str) -> bool:
+    def _is_owner(self, shard: ShardService, path: str) -> bool:
         return self._routes[path] is shard
 
     async def read(

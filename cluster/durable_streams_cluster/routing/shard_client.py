@@ -1,7 +1,8 @@
 """One remote shard as a ``StreamService``.
 
 The client keeps one link to the shard, preferably to its leader (``connector``). When it changes links, reads and live
-reads move at once. Writes and calls that are in flight stay on the old link until they have a result (``write_queue``).
+reads move at once. Calls that are in flight stay on the old link until they have a result. Writes are resolved, and
+resent if necessary, through the new link (``write_queue``).
 
 Every read that reaches the shard is linearizable, so a change of members never moves a reader backwards. A read that
 need not be linearizable is served from the stream's tail cache if possible (``tailer``).
@@ -11,6 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from random import Random, SystemRandom
 from typing import Any, TypeVar
 
 import msgspec
@@ -45,6 +47,7 @@ from durable_streams_cluster.routing.messages import (
     Read,
     ReadLastStreamId,
     Request,
+    ResolveWrites,
     ShardStatus,
     WaitForChanges,
     encode,
@@ -52,7 +55,8 @@ from durable_streams_cluster.routing.messages import (
 from durable_streams_cluster.routing.read_coalescer import ReadCoalescer, ReadKey
 from durable_streams_cluster.routing.tailer import TailerPool
 from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S, WriteQueue
-from durable_streams_cluster.streams.commands import WriteCommand
+from durable_streams_cluster.storage.codecs import Session
+from durable_streams_cluster.streams.commands import CloseSession, WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -65,7 +69,7 @@ ResponseT = TypeVar("ResponseT")
 
 
 class ShardClient:
-    """The ``StreamService`` of a shard that runs in other processes.
+    """The ``ShardService`` of a shard that runs in other processes.
 
     Attributes:
         tailers: The live reads, one for each watched stream.
@@ -84,6 +88,7 @@ class ShardClient:
         cache_bytes: int | None = None,
         traceparent: Callable[[], str] | None = None,
         on_status_change: Callable[[], None] = lambda: None,
+        rng: Random | None = None,
     ) -> None:
         """Create the client. It connects on ``start`` or on first use.
 
@@ -98,16 +103,24 @@ class ShardClient:
                 requests hold may use as much again.
             traceparent: Returns the W3C ``traceparent`` of the current span, if tracing is enabled.
             on_status_change: Called when ``is_connected``, the leader or the term may have changed.
+            rng: The source of session IDs. The default is that of the operating system.
         """
         self._name = "the cluster" if is_only_shard else f"shard {shard}"
         self._is_control_link = shard == ANY_SHARD
         self._on_status_change = on_status_change
         self._reported_status: tuple[bool, str, int] | None = None
-        binder = IncarnationBinder(self.read_last_stream_id)
-        self._writes = WriteQueue(self._name, limits, metrics.commit_sampler, binder, self.start)
+        self._writes = WriteQueue(
+            name=self._name,
+            limits=limits,
+            sampler=metrics.commit_sampler,
+            binder=IncarnationBinder(self.read_last_stream_id),
+            rng=rng or SystemRandom(),
+            close_session=self.close_session,
+            on_queued=self.start,
+        )
         self._writes.traceparent = traceparent
         self._write_shares = WriteShares(limits, self._writes.submit)
-        self.on_write_result = self._writes.complete
+        self.on_write_result = self._writes.on_result
         self._connector = Connector(shard, self._name, members, dial, self)
         self._reads = ReadCoalescer(self._read_upstream)
         cache_bytes = limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR if cache_bytes is None else cache_bytes
@@ -125,7 +138,7 @@ class ShardClient:
     def start(self) -> None:
         """Connect to the shard, and stay connected until ``aclose``. This method is idempotent."""
         if self._close_reason:
-            self._writes.fail_queued(self._close_reason)
+            self._writes.fail_all(self._close_reason)
         elif self._timer is None:
             self._timer = call_at_next_tick(self._tick)
             self._connector.improve()
@@ -139,7 +152,7 @@ class ShardClient:
         await self._connector.aclose()
         for link in tuple(self._links):
             link.close(self._close_reason)
-        self._writes.fail_queued(self._close_reason)
+        self._writes.fail_all(self._close_reason)
         self._link_changed.set()
 
     @property
@@ -186,6 +199,11 @@ class ShardClient:
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Send a write to the shard. A heartbeat shares neither a queue nor a limit with other writes."""
         return self._write_shares.submit(command)
+
+    async def close_session(self, command: CloseSession) -> Session | None:
+        """Close the session of this client, or of a gateway that writes through it."""
+        session: Session | None = await self._request(lambda new: ResolveWrites(new, command), _now_s())
+        return session
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
@@ -243,8 +261,12 @@ class ShardClient:
         return result
 
     async def _query(self, build: Callable[[int], Request], arrived_s: float) -> Any:
-        """Return the result of a request that has no effect, repeating it whenever the link changes."""
+        """Count a request that has no effect, and return its result."""
         self.routed_reads += 1
+        return await self._request(build, arrived_s)
+
+    async def _request(self, build: Callable[[int], Request], arrived_s: float) -> Any:
+        """Return the result of an idempotent request, repeating it whenever the link changes."""
         while True:
             link = await self._wait_for_link(arrived_s + QUEUE_TIMEOUT_S)
             with suppress(Interrupted):
@@ -293,7 +315,6 @@ class ShardClient:
             self._writes.resend_writes_of(link)
         if link.close_reason is not None:
             del self._links[link]
-            self._writes.fail_writes_of(link)
         if self._link is not previous:
             self._link_changed.set()
             if previous is not None:
@@ -337,16 +358,9 @@ class ShardClient:
             # A streaming call cannot be resumed, so it stays with its member for as long as that member works.
             if not link.is_usable or link.is_suspect:
                 link.interrupt("the member cannot serve it", streaming_calls=True)
-            if self._has_missed_election(link):
-                self._writes.fail_producer_appends_of(link)
             is_needed = link is self._connector.link and not link.is_draining
             if not (is_needed or link.has_requests or self._writes.has_writes_on(link)):
                 link.close("the client has moved to another member")
-
-    def _has_missed_election(self, link: ClientLink) -> bool:
-        """Return whether the link's member is silent, and its last term is older than that of the current link."""
-        status = self._link.status if self._link is not None else None
-        return link.is_suspect and status is not None and link.status is not None and status.term > link.status.term
 
 
 def _now_s() -> float:

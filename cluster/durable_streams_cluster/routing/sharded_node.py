@@ -4,12 +4,12 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from random import Random
 from typing import cast
 
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.common.ids import NodeId
@@ -31,6 +31,7 @@ from durable_streams_cluster.routing.messages import ShardStatus
 from durable_streams_cluster.routing.metrics import collect_routing_metrics
 from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.routing.shard_client import TAIL_CACHE_BUDGET_DIVISOR, ShardClient
+from durable_streams_cluster.routing.shard_service import ShardService
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.slots import SlotMap
@@ -65,6 +66,7 @@ class ShardedNode:
         limits: The limits of each link.
         budget: The budget for responses that have not been sent yet.
         metrics: The metrics of this process.
+        rng: The source of session IDs.
         on_fatal: Called if the node's configuration contradicts the deployment. The node must stop.
         traceparent: See ``ShardClient``.
         use_trace_parent: See ``LinkServer``.
@@ -96,6 +98,7 @@ class ShardedNode:
         limits: Limits,
         budget: ResponseBudget,
         metrics: Metrics,
+        rng: Random,
         on_fatal: Callable[[ConfigError], None],
         traceparent: Callable[[], str] | None = None,
         use_trace_parent: UseTraceParent | None = None,
@@ -129,7 +132,7 @@ class ShardedNode:
         )
         if shard == 0:
             DirectoryService(self._group, self.local, self.calls, cluster, probe)
-        services: list[StreamService] = [self.local] * shard_count
+        services: list[ShardService] = [self.local] * shard_count
         for other in range(shard_count):
             if other != shard:
                 services[other] = self.clients[other] = ShardClient(
@@ -141,6 +144,7 @@ class ShardedNode:
                     cache_bytes=limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR // (shard_count - 1),
                     traceparent=traceparent,
                     on_status_change=self._notify,
+                    rng=rng,
                 )
         self.router = Router(slots, services)
         metrics.register(partial(collect_routing_metrics, self.clients))
@@ -208,7 +212,7 @@ class ShardedNode:
             self._links.accept(channel, self.local, self.calls)
         else:
             calls = self.calls.restricted_to(REGISTER, WATCH)
-            self._links.accept(channel, cast("StreamService", NoStreams()), calls)
+            self._links.accept(channel, cast("ShardService", NoStreams()), calls)
 
     def drain(self) -> None:
         """Ask the nodes of other shards to move their links to another member."""

@@ -17,7 +17,6 @@ from durable_streams_cluster.admin.status import StatusReporter
 from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.admin.write_mode import WriteModeSetter
-from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.cold_tier.ownership import Placement
 from durable_streams_cluster.cold_tier.tier import ColdTier, check_no_cold_data
@@ -45,6 +44,7 @@ from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.link_status import UNAVAILABLE, member_status
 from durable_streams_cluster.routing.messages import ANY_SHARD, ShardStatus
+from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.server.core import NodeCore
 from durable_streams_cluster.server.features import FeatureSet
@@ -177,7 +177,7 @@ class NodeServices(Generic[F]):
 
         sharded: ShardedNode | None = None
         shards: ShardCalls
-        streams: StreamService
+        streams: Router | LocalStreamService
         if config.shards == 1:
             shards = SingleShardCalls()
             streams = local = build_local(shards)
@@ -191,6 +191,7 @@ class NodeServices(Generic[F]):
                 build_local=build_local,
                 budget=grpc_handlers.budget,
                 metrics=metrics,
+                rng=rng,
                 span_factory=grpc_handlers.span_factory,
                 on_fatal=on_fatal,
             )

@@ -1,6 +1,7 @@
 """The construction of a ``ShardedNode`` on a node's peer listener."""
 
 from collections.abc import Callable
+from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
@@ -48,6 +49,7 @@ def build_sharded_node(
     build_local: Callable[[ShardCalls], LocalStreamService],
     budget: ResponseBudget,
     metrics: Metrics,
+    rng: Random,
     span_factory: "SpanFactory | None",
     on_fatal: Callable[[ConfigError], None],
 ) -> ShardedNode:
@@ -79,6 +81,7 @@ def build_sharded_node(
         limits=config.limits,
         budget=budget,
         metrics=metrics,
+        rng=rng,
         on_fatal=on_fatal,
         traceparent=span_factory.current_traceparent if span_factory is not None else None,
         use_trace_parent=span_factory.use_parent if span_factory is not None else None,

@@ -35,6 +35,7 @@ from durable_streams_cluster.service.fork_intents import IntentCoordinator, wait
 from durable_streams_cluster.service.inherited import InheritedReader
 from durable_streams_cluster.streams import forks, intents
 from durable_streams_cluster.streams.commands import Create, Pin, WriteCommand
+from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.outcomes import IntentStored, Outcome
 from durable_streams_proto.slots import SlotMap
 
@@ -186,7 +187,13 @@ class ForkResolver:
         """Propose a write. If it is a slow fork, wait for its final outcome."""
         command, size, queued_at_s, future = write
         if isinstance(command, Create) and self._is_slow_fork(command):
-            outcome = await self._propose_fork(command, size, queued_at_s, pending)
+            outcome: Outcome
+            if command.intent_id is None:
+                outcome = await self._propose_fork(command, size, queued_at_s, pending)
+            else:
+                self._group.release(size)
+                ref = StreamRef(self._group.view.slot_of(command.path), command.intent_id)
+                outcome = IntentStored(intents.build_pin(ref, command))
             if isinstance(outcome, IntentStored):
                 outcome = await self._coordinator.finish(command, size, outcome.pin)
             future.set_result(outcome)

@@ -78,10 +78,18 @@ from durable_streams_cluster.service.stream_info import describe_listed_stream, 
 from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.storage.bucket import Bucket
+from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.storage.stream_reader import BlockMissing
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.blocks import MAX_BLOCK_MEMORY_BYTES
-from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Append, Create, Trim, WriteCommand
+from durable_streams_cluster.streams.commands import (
+    COMMAND_PROPERTIES,
+    Append,
+    CloseSession,
+    Create,
+    Trim,
+    WriteCommand,
+)
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, is_json, media_type
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import Deleted, NotFound, SoftDeleted
@@ -216,6 +224,14 @@ class LocalStreamService:
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Submit a write, within the current principal's share of the writes in flight."""
         return self._write_shares.submit(command)
+
+    async def close_session(self, command: CloseSession) -> Session | None:
+        """Close a router's session, and return it unless it may have been evicted."""
+        await self._group.propose(command)
+        try:
+            return self._view.session(command.session_id)
+        except StorageError as error:
+            raise self._group.fail(error) from error
 
     def _submit_within_share(self, command: WriteCommand) -> WriteFuture:
         """Bind a write if it is destructive, check it against its prefix policy and quota, and propose it."""

@@ -8,7 +8,7 @@ tag or format raises ``CorruptData``, because a node must never skip data that i
 from collections.abc import Callable, Iterator
 from operator import lt
 from struct import Struct, pack, unpack_from
-from typing import TypeVar
+from typing import TypeVar, get_args
 from zlib import crc32
 
 import msgspec
@@ -20,6 +20,7 @@ from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership
 from durable_streams_cluster.streams.commands import Command, Create, Unpin
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
+from durable_streams_cluster.streams.outcomes import ForkStarted, Outcome
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
@@ -52,14 +53,18 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
-    """The deduplication state of one proposer: the sequence numbers that were applied (``replica.sessions``)."""
+    """The deduplication state of one node or router (``replica.sessions``)."""
 
     index: Index
-    """Index of the log entry with the proposer's latest command. The session with the lowest index is evicted first."""
+    """Index of the log entry with the session's latest command. The session with the lowest index is evicted first."""
     max_sequence: int
-    """The highest sequence number applied."""
+    """The highest sequence number of a node's applied proposals."""
     missing: tuple[int, ...] = ()
     """Lower sequence numbers that have not been applied."""
+    outcomes: dict[int, bytes] = {}
+    """The unacknowledged outcomes of a router's writes, by write ID (``encode_outcome``)."""
+    is_closed: bool = False
+    """Whether the router has closed the session."""
 
 
 class AppliedState(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +77,8 @@ class AppliedState(msgspec.Struct, frozen=True, array_like=True):
     group: GroupState = GroupState()
     feature_level: int = 0
     """The highest feature level of any applied entry, or 0 before the first entry."""
+    evicted_session_index: int = 0
+    """The highest ``Session.index`` of any evicted session."""
 
 
 class InstallEpochs(msgspec.Struct, frozen=True, array_like=True):
@@ -140,6 +147,24 @@ encode_install_epochs: Callable[[InstallEpochs], bytes] = _encode
 decode_install_epochs = _make_decoder(InstallEpochs, "install epochs")
 encode_proposals: Callable[[list[Proposal]], bytes] = _encode
 decode_proposals = _make_decoder(list[Proposal], "commands")
+
+_OUTCOME_TYPES = {outcome_type.__name__: outcome_type for outcome_type in (*get_args(Outcome), ForkStarted)}
+
+
+def encode_outcome(outcome: Outcome) -> bytes:
+    """Encode an outcome with the name of its class. The format byte is that of the session that contains it."""
+    return _encoder.encode((type(outcome).__name__, outcome))
+
+
+def decode_outcome(data: bytes) -> Outcome:
+    """Decode the result of ``encode_outcome``, or raise ``CorruptData``."""
+    try:
+        name, fields = msgspec.msgpack.decode(data, type=tuple[str, msgspec.Raw])
+        outcome: Outcome = msgspec.msgpack.decode(fields, type=_OUTCOME_TYPES[name])
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, KeyError) as error:
+        raise CorruptData(f"cannot decode the outcome of a write: {error}") from error
+    return outcome
+
 
 # ----------------------------------------------------------------------------------------------------------- records
 

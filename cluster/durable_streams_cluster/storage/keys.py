@@ -19,7 +19,7 @@ Column family DATA:
 ``I``                                 install epochs (``codecs.InstallEpochs``)
 ``C``                                 membership (``codecs.encode_membership``), after the first change
 ``G``                                 applied index and term, cluster time, counters (``codecs.AppliedState``)
-``O`` run_id:u64                      deduplication state of a proposer (``codecs.Session``)
+``O`` id:u64                          session of a node or router (``codecs.Session``)
 ``L`` path 00 epoch:u32               slot number and id:u64; the listing index, ordered by path
 ``S`` slot epoch:u32 0:u64 path       id:u64 of the stream at the path
 ``S`` slot epoch id:u64 ``M``         stream metadata (``codecs.encode_meta``)
@@ -162,9 +162,9 @@ def slot_start(slot: int) -> bytes:
     return b"S" + slot.to_bytes(2, "big")
 
 
-def session(run_id: int) -> bytes:
-    """Return the key of a proposer's session."""
-    return _ENTRY.pack(b"O", run_id)
+def session(session_id: int) -> bytes:
+    """Return the key of a session."""
+    return _ENTRY.pack(b"O", session_id)
 
 
 def session_range() -> tuple[bytes, bytes]:
@@ -173,7 +173,7 @@ def session_range() -> tuple[bytes, bytes]:
 
 
 def session_run_id(key: bytes) -> int:
-    """Return the proposer's run ID in a session key, or raise ``CorruptData``."""
+    """Return the ID in a session key, or raise ``CorruptData``."""
     return int(_unpack(_ENTRY, key, "session key")[1])
 
 

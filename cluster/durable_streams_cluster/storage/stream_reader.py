@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 from durable_streams_cluster.common.errors import CorruptData, Unavailable
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage import codecs, keys
-from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs
+from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs, Session
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.streams.blocks import Block, decode_block
 from durable_streams_cluster.streams.commands import Create, Unpin
@@ -219,6 +219,10 @@ class StreamReader:
         """Return the stream of each of up to ``limit`` leases, sorted and starting after the stream ``after``."""
         start, end = keys.lease_range(self.epoch, after)
         return [keys.lease_ref(key) for key, _ in islice(self._kv.scan(_DATA, start, end), limit)]
+
+    def session(self, session_id: int) -> Session | None:
+        """Return the session of a node or router, if it is stored."""
+        return self._load(keys.session(session_id), codecs.decode_session)
 
     def intent(self, path: str) -> ForkIntent | None:
         """Return the intent that reserves ``path``, if any."""

@@ -298,7 +298,7 @@ class StreamStore:
                     _put_or_delete(batch, key, encoded)
 
     def sessions(self) -> dict[int, Session]:
-        """Return the stored sessions, keyed by the proposer's run ID."""
+        """Return the stored sessions, by ID."""
         start, end = keys.session_range()
         return {
             keys.session_run_id(key): codecs.decode_session(value) for key, value in self._kv.scan(_DATA, start, end)
@@ -321,6 +321,7 @@ class StreamStore:
         cluster_ms: int,
         sessions: Mapping[int, Session | None] = _NO_SESSIONS,
         feature_level: int = 0,
+        evicted_session_index: int = 0,
     ) -> None:
         """Add the deferred writes and the applied state to ``batch``, so that all of them are stored atomically."""
         for run_id, session in sessions.items():
@@ -333,7 +334,7 @@ class StreamStore:
             for producer_id, state in states.items():
                 key = keys.producer(ref.slot, self._epoch, ref.id, producer_id)
                 batch.put(_DATA, key, codecs.encode_producer(state))
-        self._applied = AppliedState(index, term, cluster_ms, self._applied.group, feature_level)
+        self._applied = AppliedState(index, term, cluster_ms, self._applied.group, feature_level, evicted_session_index)
         batch.put(_DATA, keys.APPLIED_STATE, codecs.encode_applied(self._applied))
 
     def _stage_usage(self, batch: WriteBatch) -> None:

@@ -84,6 +84,20 @@ class LeaseTerms(msgspec.Struct, frozen=True, array_like=True):
     """The record that expiry appends, in stored form. Empty if there is none."""
 
 
+class SessionTag(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The identity of a write in the session of the router that has sent it (see ``replica.sessions``)."""
+
+    session_id: int
+    start_index: int
+    """A log index that was applied before the session began."""
+    write_id: int
+    previous: "SessionTag | None" = None
+    """The tag of the gateway, if the write has passed both a gateway and a node of another shard."""
+    acknowledged_upto: int = 0
+    """The router no longer needs the outcomes of the writes up to this ID, except for ``unacknowledged``."""
+    unacknowledged: tuple[int, ...] = ()
+
+
 class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Create a stream or a fork, or confirm that it exists with the same configuration.
 
@@ -117,6 +131,10 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The stream lease, which a stream that is created closed does not get. If None, it is not compared either."""
     reuses_deleted_path: bool = False
     """Whether the prefix policy allows the stream to replace a soft-deleted one."""
+    session: SessionTag | None = None
+    """Same meaning as ``Append.session``."""
+    intent_id: int | None = None
+    """The ID of the intent that an earlier copy of the command has stored. The node then only finishes that intent."""
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -140,6 +158,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """Treat a stream with a higher ID as missing. This keeps a late or resent write out of a recreated stream."""
     release_lease: bool = False
     """Whether to release the lease of ``producer``, if it has one, with this append. ``body`` may then be empty."""
+    session: SessionTag | None = None
+    """Set if a router has sent the command. The command is applied only while the router's session is open."""
 
 
 class RenewLease(msgspec.Struct, frozen=True, array_like=True, tag=27):
@@ -158,6 +178,8 @@ class RenewLease(msgspec.Struct, frozen=True, array_like=True, tag=27):
     """Same meaning as ``Append.quota``."""
     max_stream_id: int | None = None
     """Same meaning as ``Append.max_stream_id``."""
+    session: SessionTag | None = None
+    """Same meaning as ``Append.session``."""
 
     @property
     def is_heartbeat(self) -> bool:
@@ -180,6 +202,8 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag=3):
     path: str
     max_stream_id: int | None = None
     """Same meaning as ``Append.max_stream_id``."""
+    session: SessionTag | None = None
+    """Same meaning as ``Append.session``."""
 
 
 class ReplaceMetadata(msgspec.Struct, frozen=True, array_like=True, tag=26):
@@ -194,6 +218,8 @@ class ReplaceMetadata(msgspec.Struct, frozen=True, array_like=True, tag=26):
     """Same meaning as ``Append.quota``."""
     max_stream_id: int | None = None
     """Same meaning as ``Append.max_stream_id``."""
+    session: SessionTag | None = None
+    """Same meaning as ``Append.session``."""
 
 
 class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -229,6 +255,8 @@ class Trim(msgspec.Struct, frozen=True, array_like=True, tag=23):
     """In a client's request, the generation of the offset at ``before`` (see ``RetentionManager.resolve_trim``)."""
     max_stream_id: int | None = None
     """Same meaning as ``Append.max_stream_id``."""
+    session: SessionTag | None = None
+    """Same meaning as ``Append.session``."""
 
 
 class CompactedRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -468,6 +496,14 @@ class FinishRecovery(msgspec.Struct, frozen=True, array_like=True, tag=50):
     path: ClassVar[str] = ""
 
 
+class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=72):
+    """Close a router's session. The fields are those of its ``SessionTag``. The command changes no stream."""
+
+    session_id: int
+    start_index: int
+    path: ClassVar[str] = ""
+
+
 WriteCommand = Create | Append | RenewLease | Delete | ReplaceMetadata | Trim
 """The commands that ``StreamService.submit`` and links accept.
 
@@ -499,6 +535,7 @@ InternalCommand = (
     | RestorePin
     | ReauditPin
     | FinishRecovery
+    | CloseSession
 )
 """The commands that a node proposes only to its own Raft group."""
 
@@ -506,6 +543,8 @@ Command = WriteCommand | InternalCommand
 
 # ---------------------------------------------------------------------------------------------------------- properties
 
+FIXED_FIELD_BYTES = 1024
+"""Size charged for a command's numbers, an ASCII content type, a Stream-Seq, a metadata version and session tags."""
 COMPACTED_RECORD_OVERHEAD_BYTES = 100
 """Extra size charged for a compacted record: its framing in the entry, and its key in the write batch."""
 
@@ -639,17 +678,23 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
     RestorePin: CommandProperties[RestorePin](is_recovery_step=True),
     ReauditPin: CommandProperties[ReauditPin](is_recovery_step=True),
     FinishRecovery: CommandProperties[FinishRecovery](is_recovery_step=True),
+    CloseSession: CommandProperties[CloseSession](
+        is_urgent=_always, is_recovery_step=True, is_allowed_while_read_only=True
+    ),
 }
 """The properties of each command, by its exact type. A subclass needs its own row."""
 
 
 def estimate_size(command: Command) -> int:
-    """Return an upper bound on a command's encoded size: 4 bytes per character, plus 1 KiB for other fields.
+    """Return an upper bound on a command's encoded size: 4 bytes per character, plus ``FIXED_FIELD_BYTES``.
 
-    The 1 KiB covers the numbers, an ASCII content type, a Stream-Seq and a metadata version. The command's properties
-    must count every other variable-length field, because batches are sized by this estimate.
+    The command's properties must count every other variable-length field, because batches are sized by this estimate.
     """
-    size = 1024 + 4 * len(command.path)
+    size = FIXED_FIELD_BYTES + 4 * len(command.path)
+    tag: SessionTag | None = getattr(command, "session", None)
+    while tag is not None:
+        size += 9 * len(tag.unacknowledged)  # The largest encoding of an integer.
+        tag = tag.previous
     if type(command) is Append:
         return size + len(command.body) + (4 * len(command.producer.id) if command.producer is not None else 0)
     properties = COMMAND_PROPERTIES[type(command)]

@@ -40,12 +40,17 @@ def store_intent(
     state: GroupState, ref: StreamRef, command: Create, stamp: Stamp
 ) -> tuple[IntentStored | WouldStoreData, tuple[Write, ...]]:
     """Reserve the command's path for the fork ``ref``, whose ID ``state`` has allocated."""
-    assert command.fork is not None
     if command.reject_unless_noop:
         return WouldStoreData(), ()
-    pin = Pin(ref, command.path, command.fork, command.content_type, command.owner)
+    pin = build_pin(ref, command)
     counted = PutGroup(replace(state, intents=state.intents + 1))
     return IntentStored(pin), (counted, PutIntent(ForkIntent(pin, stamp.cluster_ms), command))
+
+
+def build_pin(ref: StreamRef, command: Create) -> Pin:
+    """Return the command that pins the source of the fork ``ref``."""
+    assert command.fork is not None
+    return Pin(ref, command.path, command.fork, command.content_type, command.owner)
 
 
 def remove_intent(state: GroupState, intent: ForkIntent) -> tuple[GroupState, Write]:

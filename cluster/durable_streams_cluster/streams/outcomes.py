@@ -66,7 +66,7 @@ class LeaseRenewed(msgspec.Struct, frozen=True):
 class Updated(msgspec.Struct, frozen=True):
     """An internal command, such as a touch or compaction, was applied and has deleted no stream.
 
-    Its subclasses carry the results of the steps that span shards. No client receives one.
+    Its subclasses carry the results that only nodes and routers use. No client receives one.
     """
 
 
@@ -74,6 +74,18 @@ class IntentStored(Updated, frozen=True):
     """The fork's path is reserved. The proposer must send ``pin`` to the source's shard."""
 
     pin: Pin
+
+
+class ForkStarted(Updated, frozen=True):
+    """The form in which a session records ``IntentStored``. The router resends the create with this ``intent_id``."""
+
+    intent_id: int
+
+
+class SessionEnded(Updated, frozen=True):
+    """The write had no effect, because its router's session is closed or was evicted. The router resends it."""
+
+    session_id: int
 
 
 class Pinned(Updated, frozen=True, tag=True):

@@ -36,6 +36,7 @@ from durable_streams_cluster.streams.commands import (
     Append,
     AssignSlots,
     BucketCommand,
+    CloseSession,
     Command,
     Compact,
     CompleteFork,
@@ -146,6 +147,8 @@ def apply(view: StreamView, command: Command, stamp: Stamp) -> Applied:
             return Applied(*recovery.reaudit_pin(view, command))
         case FinishRecovery():
             return Applied(*recovery.finish_recovery(view.group_state(), command))
+        case CloseSession():
+            return Applied(Updated())  # The replica's session table applies it.
         case _:
             return _apply_across_shards(view, command, stamp)
 

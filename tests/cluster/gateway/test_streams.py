@@ -11,7 +11,6 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
-from durable_streams_cluster.routing.write_queue import WRITE_OVERHEAD_BYTES
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, NotFound, StreamClosed

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.common.ids import Index
-from durable_streams_cluster.replica.sessions import MAX_ORIGINS, Sessions
+from durable_streams_cluster.replica.sessions import MAX_SESSIONS, Sessions
 from durable_streams_cluster.storage.codecs import Origin, Proposal, Session
 from durable_streams_cluster.streams.commands import Delete
 
@@ -46,13 +46,13 @@ def test_deduplicate_keeps_first_copy_of_each_proposal(entries: list[list[tuple[
 
 
 def test_evicts_least_recent_origin() -> None:
-    sessions = Sessions({origin: Session(Index(origin), 5) for origin in range(1, MAX_ORIGINS + 1)})
-    sessions.mark_applied(1, 6, Index(MAX_ORIGINS + 1))
-    sessions.mark_applied(MAX_ORIGINS + 1, 1, Index(MAX_ORIGINS + 2))
+    sessions = Sessions({origin: Session(Index(origin), 5) for origin in range(1, MAX_SESSIONS + 1)})
+    sessions.mark_applied(1, 6, Index(MAX_SESSIONS + 1))
+    sessions.mark_applied(MAX_SESSIONS + 1, 1, Index(MAX_SESSIONS + 2))
     assert sessions.take_changes() == {
-        1: Session(Index(MAX_ORIGINS + 1), 6),
+        1: Session(Index(MAX_SESSIONS + 1), 6),
         2: None,
-        MAX_ORIGINS + 1: Session(Index(MAX_ORIGINS + 2), 1),
+        MAX_SESSIONS + 1: Session(Index(MAX_SESSIONS + 2), 1),
     }
     assert sessions.is_new(2, 5), "origin 2 should have been evicted"
 
@@ -62,10 +62,10 @@ def test_eviction_is_deterministic_across_restart() -> None:
     running = Sessions({})
     running.mark_applied(9, 1, Index(7))
     running.mark_applied(3, 1, Index(7))
-    for origin in range(10, MAX_ORIGINS + 8):
+    for origin in range(10, MAX_SESSIONS + 8):
         running.mark_applied(origin, 1, Index(9))
     stored = {origin: session for origin, session in running.take_changes().items() if session is not None}
     restarted = Sessions(dict(sorted(stored.items())))
     for sessions in (running, restarted):
-        sessions.mark_applied(MAX_ORIGINS + 50, 1, Index(10))
-    assert running.take_changes() == restarted.take_changes() == {3: None, MAX_ORIGINS + 50: Session(Index(10), 1)}
+        sessions.mark_applied(MAX_SESSIONS + 50, 1, Index(10))
+    assert running.take_changes() == restarted.take_changes() == {3: None, MAX_SESSIONS + 50: Session(Index(10), 1)}
