@@ -10,7 +10,15 @@ from durable_streams_cluster.features.subscriptions import compactor, leases
 from durable_streams_cluster.features.subscriptions import model as subscriptions
 from durable_streams_cluster.features.yjs import merge_worker
 from durable_streams_cluster.raft import progress
-from durable_streams_cluster.replica import conf_change, feature_level, forwarding, log_compaction, proposer, snapshots
+from durable_streams_cluster.replica import (
+    conf_change,
+    feature_level,
+    forwarding,
+    log_compaction,
+    proposer,
+    sessions,
+    snapshots,
+)
 from durable_streams_cluster.service import backup_holds, cold_reader, pins, prefix_rewriter
 from durable_streams_cluster.streams import blocks, packing
 from durable_streams_cluster.streams import compaction as stream_compaction
@@ -53,6 +61,7 @@ KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
 SHARDING_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
     (pins, "AUDIT_DELAY_MS", (0, 0, 1_000, 4_000)),
     (backup_holds, "MAX_HOLD_MS", (1_000, 3_000)),
+    (sessions, "MAX_OUTCOMES", (10, 40_000, 40_000)),
 )
 """The same for the constants that only sharded seeds override."""
 PACKING_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (

@@ -53,6 +53,7 @@ REQUIRED_SHARDED_COVERAGE = (
     *("leader change", "snapshot installed", "node removed", "unknown outcome", "live read reconnected"),
     *("fork across shards", "fork of a fork across shards", "stale fork offset rejected"),
     *("graceful stop", "rejected: missing scope"),
+    *("session closed", "session closed after restart", "session closed after snapshot", "session evicted"),
     *("streams listed", "request misrouted", "write delayed", "wake claimed", "ack rejected"),
     *("backup completed", "backup restored", "checkpoint discarded"),
     *("backup coordinator crashed", "crash after backup step"),

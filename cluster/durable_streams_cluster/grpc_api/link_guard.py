@@ -38,13 +38,13 @@ from durable_streams_cluster.streams.commands import (
     Trim,
     WriteCommand,
 )
+from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE
 from durable_streams_cluster.streams.offsets import MAX_OFFSET_PART, Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 
 MAX_OWNER_CHARS = 2000
 """Maximum length of an owner: a token's issuer and subject, or the name of an entry in the auth file."""
-MAX_SESSION_ID = 2**63 - 1
 
 _NODE_ONLY = "has a field that only a node may set"
 
@@ -59,6 +59,8 @@ class LinkGuard:
         self._validate_path = validate_path
         self._limits = limits
         self._metrics = metrics
+        self._valid_content_type = DEFAULT_CONTENT_TYPE
+        """The content type that was validated last. Consecutive appends usually have the same one."""
         self._sampler = LatencySampler(metrics.grpc_call_seconds["Link"], metrics.monotonic_ns)
         self._checks: Mapping[type, Callable[[Any], None]] = {
             Create: self._check_create,
@@ -79,10 +81,6 @@ class LinkGuard:
 
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Validate and submit a write. Count it if it is an append that stores data."""
-        if (tag := command.session) is not None:
-            if tag.previous is not None:
-                raise BadRequest("command", _NODE_ONLY)
-            validate_integer(tag.session_id, "session.session_id", MAX_SESSION_ID)
         if type(command) is not Append:
             self._check_other(command)
             return self._streams.submit(command)
@@ -90,7 +88,8 @@ class LinkGuard:
         if command.is_quota_exempt or command.quota is not None or command.reject_unless_noop:
             raise BadRequest("command", _NODE_ONLY)
         self._validate_path(command.path)
-        self._check_content(body, command.content_type)
+        if command.content_type != self._valid_content_type or len(body) > limits.max_append_bytes:
+            self._check_content(body, command.content_type)
         if not (body or command.close or command.release_lease):
             raise BadRequest("body", "must not be empty unless close is set")
         if (producer := command.producer) is not None:
@@ -112,7 +111,6 @@ class LinkGuard:
 
     async def close_session(self, command: CloseSession) -> Session | None:
         """Close the gateway's session."""
-        validate_integer(command.session_id, "session_id", MAX_SESSION_ID)
         return await self._streams.close_session(command)
 
     def _check_other(self, command: WriteCommand) -> None:
@@ -205,7 +203,9 @@ class LinkGuard:
         if body:
             validation.check_body_size(len(body), self._limits)
         if body or content_type is not None:
-            validation.validate_content_type(content_type or "", "content_type", self._limits)
+            self._valid_content_type = validation.validate_content_type(
+                content_type or "", "content_type", self._limits
+            )
 
     def _check_producer(self, producer_id: str, epoch: int) -> None:
         codec.validate_producer_id(producer_id, "producer.id", self._limits)

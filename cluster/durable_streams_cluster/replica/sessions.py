@@ -38,7 +38,7 @@ MAX_HOLES = 1024
 MAX_OUTCOMES = 40_000
 """Maximum number of outcomes in all sessions: twice the writes that one router can have in flight.
 
-The outcome of an append has about 20 bytes, and no outcome has more than 400.
+The outcome of an append has about 20 bytes in storage, and no outcome has more than 400.
 """
 
 
@@ -158,12 +158,13 @@ class Sessions:
 
     def _record_outcome(self, tag: SessionTag | None, outcome: Outcome | RetryableRejection, index: Index) -> None:
         """Store an outcome in the session of each router that the write has passed."""
+        stored: Appended | bytes
         if type(outcome) is Appended:
-            encoded = encode_outcome(outcome)
+            stored = outcome
         elif isinstance(outcome, RetryableRejection):
             return  # The write has had no effect, so its router may resend it.
         else:
-            encoded = encode_outcome(_without_paths(outcome))
+            stored = encode_outcome(_without_paths(outcome))
         while tag is not None:
             session = self._sessions.get(tag.session_id)
             if session is None or session.index != index:
@@ -171,7 +172,7 @@ class Sessions:
             if tag.acknowledged_upto:
                 self._forget_acknowledged(session, tag)
             if tag.write_id not in session.outcomes:
-                session.outcomes[tag.write_id] = encoded
+                session.outcomes[tag.write_id] = stored
                 self._outcome_count += 1
             tag = tag.previous
 

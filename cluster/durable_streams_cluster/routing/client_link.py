@@ -17,6 +17,7 @@ from durable_streams_cluster.routing.endpoint import FRAME_BYTES, MAX_MESSAGE_BY
 from durable_streams_cluster.routing.messages import (
     ITEM_OVERHEAD_BYTES,
     STREAM_WINDOW_BYTES,
+    AppendedReply,
     Call,
     Cancel,
     Credit,
@@ -206,11 +207,14 @@ class ClientLink(Endpoint[ServerMessage]):
             self.is_suspect = False
             self._observer.on_link_changed(self)
         for message in messages:
-            if type(message) is WriteReply:
+            if type(message) is AppendedReply or type(message) is WriteReply:
                 if self._awaits_write_result:
                     self._awaits_write_result = False
                     self.flush_soon()
-                self._observer.on_write_result(message.id, decode_result(message.kind, message.body))
+                if isinstance(message, AppendedReply):
+                    self._observer.on_write_result(message.id, message.outcome)
+                else:
+                    self._observer.on_write_result(message.id, decode_result(message.kind, message.body))
             elif type(message) is FollowPage or type(message) is Item:
                 request = self._requests.get(message.id)
                 if request is not None and request.on_item is not None:

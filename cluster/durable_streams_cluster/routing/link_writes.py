@@ -20,6 +20,7 @@ from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.routing.endpoint import Endpoint
 from durable_streams_cluster.routing.link_replies import to_reportable
 from durable_streams_cluster.routing.messages import (
+    AppendedReply,
     ClientMessage,
     Draining,
     Write,
@@ -109,7 +110,7 @@ class WriteSubmitter:
         if self._link.close_reason is not None:
             return
         if type(result) is Appended:
-            self._link.send_urgent(encode(WriteReply(write_id, "Appended", encode(result))))
+            self._link.send_urgent(encode(AppendedReply(write_id, result)))
         else:
             if isinstance(result, Exception):
                 result = to_reportable(result, OutcomeUnknown("internal error; the write may or may not be stored"))

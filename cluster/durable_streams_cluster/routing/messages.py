@@ -41,7 +41,7 @@ from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.streams.commands import CloseSession, WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import Outcome, SessionEnded
+from durable_streams_cluster.streams.outcomes import Appended, Outcome, SessionEnded
 
 STREAM_WINDOW_BYTES = MIB
 """The flow control window of a streaming call: the cost of unconsumed items at which the server pauses it."""
@@ -65,7 +65,7 @@ class Hello(_Message, frozen=True, tag=1):
 
 
 class Write(_Message, frozen=True, tag=2):
-    """A command to submit. The response is a ``WriteReply``."""
+    """A command to submit. The response is an ``AppendedReply`` or a ``WriteReply``."""
 
     id: int
     command: WriteCommand
@@ -200,8 +200,15 @@ class ShardStatus(_Message, frozen=True, tag=32):
     """The index of the last log entry that the member has applied."""
 
 
+class AppendedReply(_Message, frozen=True, tag=39):
+    """The result of a successful append. Unlike a ``WriteReply``, it is decoded together with its batch."""
+
+    id: int
+    outcome: Appended
+
+
 class WriteReply(_Message, frozen=True, tag=33):
-    """The result of a write; see ``encode_result``."""
+    """Any other result of a write; see ``encode_result``."""
 
     id: int
     kind: str
@@ -238,7 +245,7 @@ class WritesEnded(_Message, frozen=True, tag=38):
     """A promise that every write without a reply so far was not submitted and never will be, so it may be resent."""
 
 
-ServerMessage = ShardStatus | WriteReply | Reply | FollowPage | Item | Draining | WritesEnded
+ServerMessage = ShardStatus | WriteReply | AppendedReply | Reply | FollowPage | Item | Draining | WritesEnded
 
 # ------------------------------------------------------------------------------------------------------------- results
 

@@ -39,7 +39,7 @@ from durable_streams_cluster.streams.commands import (
     WriteCommand,
     estimate_size,
 )
-from durable_streams_cluster.streams.outcomes import Appended, ForkStarted, Outcome, SessionEnded
+from durable_streams_cluster.streams.outcomes import Appended, ForkStarted, SessionEnded
 from durable_streams_cluster.telemetry.metrics import LatencySampler
 
 log = logging.getLogger(__name__)
@@ -257,16 +257,19 @@ class WriteQueue:
         write = self._sent.get(write_id)
         if write is None:
             return
-        if type(result) is not Appended:
-            if type(result) is SessionEnded and result.session_id == self._session_id:
-                write.is_rejected = True
-                self._await_resolution(write)
-                return
-            if isinstance(result, OutcomeUnknown) and not (write.was_unknown or write.is_heartbeat):
-                write.was_unknown = True
-                self._await_resolution(write)
-                return
-        if not write.is_heartbeat and not isinstance(result, Exception):
+        if type(result) is Appended:
+            self._id_to_acknowledge = write_id
+        elif write.is_heartbeat:
+            pass
+        elif type(result) is SessionEnded and result.session_id == self._session_id:
+            write.is_rejected = True
+            self._await_resolution(write)
+            return
+        elif isinstance(result, OutcomeUnknown) and not write.was_unknown:
+            write.was_unknown = True
+            self._await_resolution(write)
+            return
+        elif not isinstance(result, Exception):
             self._id_to_acknowledge = write_id
         self._complete(write_id, result)
 
@@ -377,7 +380,7 @@ class WriteQueue:
             if session is None and not self._sent[write_id].is_rejected:
                 self._fail_sent(write_id, f"{self._name} no longer has the session of this process")
             elif session is not None and write_id in session.outcomes:
-                self._deliver_recorded(write_id, decode_outcome(session.outcomes[write_id]))
+                self._deliver_recorded(write_id, session.outcomes[write_id])
         for write_id in write_ids:
             if self._is_overtaken(write_id):
                 self._complete(write_id, Unavailable(f"{self._name} did not accept the write; nothing was stored"))
@@ -397,9 +400,10 @@ class WriteQueue:
                 log.debug("failed to close the session; will retry", extra={"fields": {"error": str(error)}})
             await asyncio.sleep(CLOSE_RETRY_DELAY_S)
 
-    def _deliver_recorded(self, write_id: int, outcome: Outcome) -> None:
+    def _deliver_recorded(self, write_id: int, recorded: Appended | bytes) -> None:
         """Deliver a recorded outcome. If it is only the first step of a fork, prepare the write to take the others."""
         write = self._sent[write_id]
+        outcome = decode_outcome(recorded) if isinstance(recorded, bytes) else recorded
         if isinstance(outcome, ForkStarted):
             write.command = replace(write.command, intent_id=outcome.intent_id)
         else:

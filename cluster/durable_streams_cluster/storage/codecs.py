@@ -20,7 +20,7 @@ from durable_streams_cluster.raft import Entry, EntryKind, HardState, Membership
 from durable_streams_cluster.streams.commands import Command, Create, Unpin
 from durable_streams_cluster.streams.metadata import StreamMeta
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
-from durable_streams_cluster.streams.outcomes import ForkStarted, Outcome
+from durable_streams_cluster.streams.outcomes import Appended, ForkStarted, Outcome
 from durable_streams_cluster.streams.producers import ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
@@ -61,8 +61,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """The highest sequence number of a node's applied proposals."""
     missing: tuple[int, ...] = ()
     """Lower sequence numbers that have not been applied."""
-    outcomes: dict[int, bytes] = {}
-    """The unacknowledged outcomes of a router's writes, by write ID (``encode_outcome``)."""
+    outcomes: dict[int, Appended | bytes] = {}
+    """The unacknowledged outcomes of a router's writes, by write ID. Bytes are the result of ``encode_outcome``."""
     is_closed: bool = False
     """Whether the router has closed the session."""
 
@@ -148,7 +148,7 @@ decode_install_epochs = _make_decoder(InstallEpochs, "install epochs")
 encode_proposals: Callable[[list[Proposal]], bytes] = _encode
 decode_proposals = _make_decoder(list[Proposal], "commands")
 
-_OUTCOME_TYPES = {outcome_type.__name__: outcome_type for outcome_type in (*get_args(Outcome), ForkStarted)}
+_OUTCOME_TYPES: tuple[type[Outcome], ...] = (*get_args(Outcome), ForkStarted)
 
 
 def encode_outcome(outcome: Outcome) -> bytes:
@@ -160,10 +160,12 @@ def decode_outcome(data: bytes) -> Outcome:
     """Decode the result of ``encode_outcome``, or raise ``CorruptData``."""
     try:
         name, fields = msgspec.msgpack.decode(data, type=tuple[str, msgspec.Raw])
-        outcome: Outcome = msgspec.msgpack.decode(fields, type=_OUTCOME_TYPES[name])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, KeyError) as error:
+        for outcome_type in _OUTCOME_TYPES:
+            if outcome_type.__name__ == name:
+                return msgspec.msgpack.decode(fields, type=outcome_type)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise CorruptData(f"cannot decode the outcome of a write: {error}") from error
-    return outcome
+    raise CorruptData(f"cannot decode the outcome of a write: unknown class {name!r}")
 
 
 # ----------------------------------------------------------------------------------------------------------- records

@@ -9,7 +9,7 @@ To add a command, follow "Add a write command" in CONTRIBUTING.md.
 
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Generic, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -84,10 +84,14 @@ class LeaseTerms(msgspec.Struct, frozen=True, array_like=True):
     """The record that expiry appends, in stored form. Empty if there is none."""
 
 
-class SessionTag(msgspec.Struct, frozen=True, array_like=True, gc=False):
+SessionId = Annotated[int, msgspec.Meta(ge=0)]
+"""The random ID of a router's session. It is part of a storage key, so decoders reject a negative one."""
+
+
+class SessionTag(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True):
     """The identity of a write in the session of the router that has sent it (see ``replica.sessions``)."""
 
-    session_id: int
+    session_id: SessionId
     start_index: int
     """A log index that was applied before the session began."""
     write_id: int
@@ -499,7 +503,7 @@ class FinishRecovery(msgspec.Struct, frozen=True, array_like=True, tag=50):
 class CloseSession(msgspec.Struct, frozen=True, array_like=True, tag=72):
     """Close a router's session. The fields are those of its ``SessionTag``. The command changes no stream."""
 
-    session_id: int
+    session_id: SessionId
     start_index: int
     path: ClassVar[str] = ""
 
@@ -544,7 +548,7 @@ Command = WriteCommand | InternalCommand
 # ---------------------------------------------------------------------------------------------------------- properties
 
 FIXED_FIELD_BYTES = 1024
-"""Size charged for a command's numbers, an ASCII content type, a Stream-Seq, a metadata version and session tags."""
+"""Size charged for a command's numbers, an ASCII content type, a Stream-Seq and a metadata version."""
 COMPACTED_RECORD_OVERHEAD_BYTES = 100
 """Extra size charged for a compacted record: its framing in the entry, and its key in the write batch."""
 
@@ -693,7 +697,7 @@ def estimate_size(command: Command) -> int:
     size = FIXED_FIELD_BYTES + 4 * len(command.path)
     tag: SessionTag | None = getattr(command, "session", None)
     while tag is not None:
-        size += 9 * len(tag.unacknowledged)  # The largest encoding of an integer.
+        size += 9 * (5 + len(tag.unacknowledged))  # An integer takes at most 9 bytes.
         tag = tag.previous
     if type(command) is Append:
         return size + len(command.body) + (4 * len(command.producer.id) if command.producer is not None else 0)

@@ -2,13 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import StreamInfo
-from durable_streams_cluster.common.errors import OutcomeUnknown
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.features.yjs.writer import UpdateWriter
 from durable_streams_cluster.streams.commands import (
@@ -20,7 +20,7 @@ from durable_streams_cluster.streams.commands import (
     ReplaceMetadata,
     WriteCommand,
 )
-from durable_streams_cluster.streams.outcomes import Appended, NotFound
+from durable_streams_cluster.streams.outcomes import Appended, Deleted, MetadataReplaced, NotFound
 from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.cluster.gateway.fake_channel import GatewayFixture
 from tests.cluster.gateway.harness import close, create, delete, running_gateway
@@ -49,12 +49,14 @@ async def withhold_reply(gateway: GatewayFixture, write: Awaitable[object]) -> "
     return future
 
 
-async def lose_reply(gateway: GatewayFixture, future: "asyncio.Future[object]") -> None:
+async def lose_reply(gateway: GatewayFixture, future: "asyncio.Future[object]") -> Any:
+    """Break the connection, and return the result that the gateway then obtains."""
+    assert not future.done()
     gateway.node.method_delays.clear()
     gateway.node.abort_calls()
-    with pytest.raises(OutcomeUnknown):
-        await future
+    result = await future
     await settle()
+    return result
 
 
 async def assert_untouched(gateway: GatewayFixture, path: str = "s") -> None:
@@ -67,7 +69,7 @@ async def test_delete_spares_recreated_stream() -> None:
     async with running_gateway() as gateway:
         future = await withhold_reply(gateway, gateway.streams.submit(Delete("s")))
         await create(gateway)
-        await lose_reply(gateway, future)
+        assert await lose_reply(gateway, future) == Deleted(soft=False)
         await assert_untouched(gateway)
 
 
@@ -83,7 +85,7 @@ async def test_append_spares_recreated_stream(commands: list[Append]) -> None:
         future = await withhold_reply(gateway, gateway.streams.submit(commands[-1]))
         await delete(gateway)
         await create(gateway)
-        await lose_reply(gateway, future)
+        assert isinstance(await lose_reply(gateway, future), Appended)
         await assert_untouched(gateway)
 
 
@@ -94,7 +96,7 @@ async def test_create_neither_reports_existing_nor_revives_stream(fork: Fork | N
         future = await withhold_reply(gateway, gateway.streams.submit(Create("t", TEXT, None, None, False, b"", fork)))
         if is_deleted:
             await gateway.world.streams.submit(Delete("t"))
-        await lose_reply(gateway, future)
+        assert not (await lose_reply(gateway, future)).existed
         assert isinstance(await gateway.world.streams.head("t"), NotFound) == is_deleted
 
 
@@ -102,7 +104,7 @@ async def test_metadata_replacement_does_not_overwrite_later_one() -> None:
     async with running_gateway() as gateway:
         future = await withhold_reply(gateway, gateway.streams.submit(ReplaceMetadata("s", '{"n":1}')))
         await gateway.world.streams.submit(ReplaceMetadata("s", '{"n":2}'))
-        await lose_reply(gateway, future)
+        assert isinstance(await lose_reply(gateway, future), MetadataReplaced)
         info = await gateway.world.streams.head("s")
         assert isinstance(info, StreamInfo)
         assert info.user_metadata == '{"n":2}'
@@ -113,7 +115,7 @@ async def test_stored_batch_is_not_reported_as_rejected_by_closed_stream() -> No
         await gateway.streams.submit(batch(0))
         future = await withhold_reply(gateway, gateway.streams.submit(batch(1)))
         await close(gateway)
-        await lose_reply(gateway, future)
+        assert not (await lose_reply(gateway, future)).duplicate
 
 
 async def test_pipelined_batches_reach_stream_that_another_client_created() -> None:
@@ -133,5 +135,5 @@ async def test_yjs_update_spares_recreated_document() -> None:
         future = await withhold_reply(gateway, writer.append(document, {}, b"\x02\x00\x00"))
         await node.streams.submit(Delete(document.log_path))
         await node.streams.submit(create_document)
-        await lose_reply(gateway, future)
+        assert (await lose_reply(gateway, future)).status == 204
         await assert_untouched(gateway, document.log_path)

@@ -11,7 +11,7 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits, transfer_time_s
-from durable_streams_cluster.streams.commands import Append, Create, Delete
+from durable_streams_cluster.streams.commands import FIXED_FIELD_BYTES, Append, Create, Delete
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created, Deleted, NotFound, StreamClosed
 from tests.cluster.gateway.fake_channel import GatewayFixture
@@ -209,7 +209,7 @@ async def test_rejects_writes_over_inflight_limits() -> None:
         futures = [streams.submit(append("s", body)) for body in (b"x" * 1000, b"x" * 900, b"y")]
         assert streams.pending_writes == 3
         with pytest.raises(Overloaded, match="nothing was stored"):
-            streams.submit(append("s", b"z" * (8001 - streams.inflight_bytes - WRITE_OVERHEAD_BYTES)))
+            streams.submit(append("s", b"z" * (8001 - streams.inflight_bytes - FIXED_FIELD_BYTES)))
         futures.append(streams.submit(Delete("nothing")))
         with pytest.raises(Overloaded):
             streams.submit(Delete("nothing"))

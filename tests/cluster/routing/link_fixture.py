@@ -52,7 +52,14 @@ class LinkFixture:
     def _new_server(self, name: str) -> LinkServer:
         def status(_: int) -> ShardStatus:
             leader = self.leader_of[name]
-            return ShardStatus(leader == name, leader, self.world.streams.last_stream_id("s"), bool(leader), self.term)
+            return ShardStatus(
+                is_leader=leader == name,
+                leader=leader,
+                last_stream_id=self.world.streams.last_stream_id("s"),
+                is_available=bool(leader),
+                term=self.term,
+                applied_index=self.world.driver.group.view.applied.index,
+            )
 
         return LinkServer(status, self.world.limits, self.budget, self.world.metrics)
 

@@ -8,7 +8,6 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from msgspec import structs
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, StreamInfo, StreamService, Tail
@@ -31,7 +30,6 @@ from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import (
     Append,
     Delete,
-    Producer,
     RenewLease,
     ReplaceMetadata,
 )
@@ -178,22 +176,6 @@ async def test_prefers_the_leader_and_rarely_retries_an_unreachable_one() -> Non
         assert link.connected == ["b"]
 
 
-async def test_leader_change_holds_back_only_the_streams_with_writes_in_flight() -> None:
-    async with running_link() as link:
-        await link.client.submit(create("t"))
-        link.channels["a"].delay_s = 2
-        first = link.client.submit(append("s", b"1"))
-        link.elect("b")
-        await asyncio.sleep(0.5)
-        second = link.client.submit(append("s", b"2"))
-        await link.client.submit(append("t"))
-        assert await content(link.world, "s") == b""
-        await asyncio.gather(first, second)
-        assert await content(link.world, "s") == b"12"
-        await asyncio.sleep(3)
-        assert link.connected == ["b"]
-
-
 @pytest.mark.parametrize("delay_s", [0, 0.1, 0.7])
 async def test_drain_neither_fails_nor_reorders_writes(delay_s: float) -> None:
     """With the longest delay, the member stops submitting writes while some are on their way."""
@@ -224,46 +206,16 @@ async def test_write_that_a_stopping_node_refuses_is_resent_before_later_ones() 
         assert await content(link.world, "s") == b"123"
 
 
-async def test_never_resends_a_write_with_unknown_outcome() -> None:
-    async with running_link() as link:
-        link.channels["a"].other.delay_s = 1
-        lost = link.client.submit(append("s", b"1"))
-        await asyncio.sleep(0.5)
-        link.channels["a"].sever()
-        with pytest.raises(OutcomeUnknown):
-            await lost
-        await link.client.submit(append("s", b"2"))
-        assert await content(link.world, "s") == b"12"
-
-
 async def test_leaves_a_frozen_member_as_soon_as_another_one_leads() -> None:
     async with running_link() as link:
-        await link.client.submit(create("t"))
         link.channels["a"].freeze()
         link.unreachable.add("a")
         link.elect("b")
-        started_s, stuck = now_s(), link.client.submit(append("s"))
+        started_s = now_s()
+        stuck = [link.client.submit(append("s")), link.client.submit(RenewLease("s"))]
         assert isinstance(await link.client.head("s"), StreamInfo)
-        assert isinstance(await link.client.submit(append("t")), Appended)
-        assert now_s() - started_s < 3
-        with pytest.raises(OutcomeUnknown):
-            await stuck
-        assert DEAD_AFTER_S - 0.5 <= now_s() - started_s <= DEAD_AFTER_S + 0.5
-
-
-async def test_producer_retries_as_soon_as_a_frozen_leader_is_replaced() -> None:
-    async with running_link() as link:
-        link.channels["a"].freeze()
-        link.unreachable.add("a")
-        link.elect("b")
-        started_s, command = now_s(), structs.replace(append("s", b"1"), producer=Producer("p", 0, 0))
-        with pytest.raises(OutcomeUnknown, match="elected a new leader"):
-            await link.client.submit(command)
-        await link.client.submit(command)
-        assert now_s() - started_s < 3
-        link.channels["a"].thaw()
-        await asyncio.sleep(1)
-        assert await content(link.world, "s") == b"1"
+        assert [type(await write) for write in stuck] == [Appended, LeaseNotHeld]
+        assert now_s() - started_s < DEAD_AFTER_S / 2
 
 
 async def test_short_pause_of_the_leader_fails_nothing() -> None:

@@ -13,7 +13,7 @@ from durable_streams_cluster.common.errors import CorruptData
 from durable_streams_cluster.common.ids import Index, NodeId, Term
 from durable_streams_cluster.raft import Entry, EntryKind, HardState, Member, Membership, entry_crc
 from durable_streams_cluster.storage import codecs
-from durable_streams_cluster.storage.codecs import AppliedState, Origin, Proposal
+from durable_streams_cluster.storage.codecs import AppliedState, Origin, Proposal, Session
 from durable_streams_cluster.streams import commands as c
 from durable_streams_cluster.streams.metadata import (
     ClosingBatch,
@@ -31,6 +31,7 @@ from durable_streams_cluster.streams.metadata import (
 )
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.offsets import Offset
+from durable_streams_cluster.streams.outcomes import Appended, Deleted
 from durable_streams_cluster.streams.producers import LeaseEnd, ProducerState
 from durable_streams_cluster.streams.usage import OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
@@ -133,6 +134,8 @@ COMMANDS = [
     c.FinishSweep(900, 2),
     c.RepairObject(3),
     c.SetWriteMode(c.WriteMode.SEALED),
+    c.CloseSession(2**63 - 1, 7),
+    c.Delete("a/b", session=c.SessionTag(8, 7, 6, c.SessionTag(3, 2, 1), 5, (4,))),
 ]
 
 
@@ -149,6 +152,9 @@ MEMBERSHIP = Membership(
 USER_METADATA = UserMetadata.initial("{}", 5).replaced_by('{"a":1}', 6)
 STORED_PIN = ForkPin(FORK_REF, "a/b", ORIGIN, 900, is_audited=True)
 GROUP = GroupState(10, 3, intents=1, holds=(BackupHold("b", 900),), restored_from="r", is_recovering=True)
+SESSION = Session(
+    Index(7), 5, (4,), {1: Appended(Offset(2, 5), False), 2: codecs.encode_outcome(Deleted(soft=True))}, is_closed=True
+)
 STORED: dict[str, tuple[object, bytes, Decode]] = {
     "meta": (META, codecs.encode_meta(META), codecs.decode_meta),
     "user metadata": (USER_METADATA, codecs.encode_user_metadata(USER_METADATA), codecs.decode_user_metadata),
@@ -195,6 +201,7 @@ STORED: dict[str, tuple[object, bytes, Decode]] = {
     "bucket state": (BUCKET, codecs.encode_bucket_state(BUCKET), codecs.decode_bucket_state),
     "object row": (ROW, codecs.encode_object_row(ROW), codecs.decode_object_row),
     "object blocks": ([EXTENT.block], codecs.encode_object_blocks([EXTENT.block]), codecs.decode_object_blocks),
+    "session": (SESSION, codecs.encode_session(SESSION), codecs.decode_session),
     "membership": (MEMBERSHIP, codecs.encode_membership(MEMBERSHIP), codecs.decode_membership),
 } | {
     f"command {number} {type(command).__name__}": (
@@ -212,7 +219,7 @@ GOLDEN = {
     ),
     "user metadata": "0194a77b2261223a317d0106c4102afb9b83f9314e5d029766197f539792",
     "producer": "019504050cc402342002",
-    "applied": "01950703cd04d2dc00110a03000000000190019192a162cd0384a172c3a000a87772697461626c65a00006",
+    "applied": "01960703cd04d2dc00110a03000000000190019192a162cd0384a172c3a000a87772697461626c65a0000600",
     "hard state": "0100000000000000050f0de39e9203a26e31",
     "entry": "01020001000000000000000300000000000004d2000001977420dc009573a1bd64617461",
     "record": "0300000000000004d2000000000000162e626f6479",
@@ -222,26 +229,27 @@ GOLDEN = {
     "usage": "019203cd04d2",
     "membership": "01929295a26e3107a6686f73743a31c3c295a26e3208a0c2c39109",
     "command 0 Create": (
-        "019192920203dc001101a3612f62aa746578742f706c61696e3cc0c3c40500626f647993a67372632fc3a992020503c0c0c0c0c0c2c0"
-        "c0c2"
+        "019192920203dc001301a3612f62aa746578742f706c61696e3cc0c3c40500626f647993a67372632fc3a992020503c0c0c0c0c0c2c0"
+        "c0c2c0c0"
     ),
     "command 1 Create": (
-        "019192920203dc001101a161c0c0cf000001b8dac5b400c2c400c03ccd03e8a8746f6b656e20c3a99309080c94020a0000c2a27b7d92"
-        "cd1388c403656e64c2"
+        "019192920203dc001301a161c0c0cf000001b8dac5b400c2c400c03ccd03e8a8746f6b656e20c3a99309080c94020a0000c2a27b7d92"
+        "cd1388c403656e64c2c0c0"
     ),
     "command 2 Append": (
-        "0191929202039d02a3612f62aa746578742f706c61696ec404626f6479c3c402ff3193a370c3a9cf001fffffffffffff00c0c2c0c2c0c2"
+        "0191929202039e02a3612f62aa746578742f706c61696ec404626f6479c3c402ff3193a370c3a9cf001fffffffffffff00c0c2c0c2c0"
+        "c2c0"
     ),
-    "command 3 Delete": "0191929202039303a3612f62c0",
+    "command 3 Delete": "0191929202039403a3612f62c0c0",
     "command 4 Touch": "0191929202039304a3612f6209",
     "command 5 Expire": "0191929202039405a3612f6209cd07d0",
     "command 6 RescheduleExpiry": "0191929202039306a3612f6209",
-    "command 7 Trim": "0191929202039617a3612f62090c00c0",
-    "command 8 Append": "0191929202039d02a161aa746578742f706c61696ec404626f6479c2c0c092030cc293090a00c2c0c2",
+    "command 7 Trim": "0191929202039717a3612f62090c00c0c0",
+    "command 8 Append": "0191929202039e02a161aa746578742f706c61696ec404626f6479c2c0c092030cc293090a00c2c0c2c0",
     "command 9 Compact": "0191929202039918a3612f62090c929304c40161009308c40262630008cd0384030b",
-    "command 10 Delete": "0191929202039303a3612f6209",
-    "command 11 ReplaceMetadata": "019192920203961aa3612f62a27b7da5392d302d3593090a00c0",
-    "command 12 RenewLease": "019192920203981ba3612f6292a17004cd1388c403656e64aa746578742f706c61696e93090a0009",
+    "command 10 Delete": "0191929202039403a3612f6209c0",
+    "command 11 ReplaceMetadata": "019192920203971aa3612f62a27b7da5392d302d3593090a00c0c0",
+    "command 12 RenewLease": "019192920203991ba3612f6292a17004cd1388c403656e64aa746578742f706c61696e93090a0009c0",
     "command 13 ExpireLease": "019192920203951ca3612f620992a17004cd07d0",
     "command 14 AssignSlots": "019192920203951d01049193050901a0",
     "intent": "019297299205cd0101a3612f6293a67372632fc3a992020503aa746578742f706c61696ea26d659309080ccd0384",
@@ -277,6 +285,9 @@ GOLDEN = {
     "command 33 FinishSweep": "0191929202039342cd038402",
     "command 34 RepairObject": "019192920203924303",
     "command 35 SetWriteMode": "0191929202039347a67365616c6564c2",
+    "session": "019507059104820195920205c2c0c0c202c41092a744656c6574656481a4736f6674c3c3",
+    "command 36 CloseSession": "0191929202039348cf7fffffffffffffff07",
+    "command 37 Delete": "0191929202039403a3612f62c09608070696030201c00090059104",
 }
 
 
@@ -358,9 +369,9 @@ def test_rejects_unknown_format(name: str, first: bytes) -> None:
 
 def test_rejects_unknown_command() -> None:
     stored = codecs.encode_proposals([Proposal(Origin(), c.Delete("a"))])
-    assert stored.count(b"\x93\x03") == 1
+    assert stored.count(b"\x94\x03") == 1
     with pytest.raises(CorruptData, match="cannot decode commands"):
-        codecs.decode_proposals(stored.replace(b"\x93\x03", b"\x93\x63"))
+        codecs.decode_proposals(stored.replace(b"\x94\x03", b"\x94\x63"))
 
 
 def test_entry_checksum_covers_index() -> None:

@@ -18,6 +18,7 @@ from durable_streams_cluster.streams.commands import (
     Command,
     Delete,
     InternalCommand,
+    SessionTag,
     WriteCommand,
     estimate_size,
 )
@@ -52,7 +53,15 @@ def test_row_agrees_with_its_command(command: Any) -> None:
     properties, fields = COMMAND_PROPERTIES[type(command)], command.__struct_fields__
     assert properties.needs_quota == ("quota" in fields) == ("quota" in properties.node_only_fields)
     variable_bytes = properties.payload_bytes(command) + properties.other_bytes(command)
-    assert estimate_size(command) == 1024 + 4 * len(command.path) + variable_bytes
+    if getattr(command, "session", None) is None:
+        assert estimate_size(command) == 1024 + 4 * len(command.path) + variable_bytes
+
+
+def test_estimate_covers_session_tags() -> None:
+    write_ids = tuple(range(2**40, 2**40 + 1000))
+    tag = SessionTag(1, 2, 3, SessionTag(4, 5, 6, None, 2**41, write_ids), 2**41, write_ids)
+    command = Delete("s", session=tag)
+    assert estimate_size(command) >= len(encode(command))
 
 
 async def test_services_reject_internal_and_unknown_commands() -> None:

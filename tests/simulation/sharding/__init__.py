@@ -7,6 +7,7 @@ whose links use ``channels``. Clients send each request to any node.
 * ``faults``: faults between shards, and crashes after the steps of a fork.
 * ``backups``: the operations of a backup, and its restore.
 * ``pins``: the invariants that span the stores of several shards.
-* ``fork_workload``, ``routing_workload``, ``backup_workload`` and ``late_write_workload``: the additional clients.
+* ``fork_workload``, ``routing_workload``, ``failover_workload``, ``backup_workload`` and ``late_write_workload``: the
+  additional clients.
 * ``world``: the choices of a seed.
 """

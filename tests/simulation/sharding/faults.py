@@ -61,6 +61,20 @@ async def reset_links(faults: FaultInjector) -> None:
             channel.reset()
 
 
+@shard_fault(4)
+async def lose_write_results(faults: FaultInjector) -> None:
+    """Withhold the leader's replies to the other shards, and then crash the leader or its whole shard."""
+    cluster = faults.cluster
+    leader = cluster.leader or faults.pick_node()
+    cluster.world.pipeline_until_s = cluster.loop.now_s + 0.4
+    restore_links = faults.cut([(leader.name, other.name) for other in _foreign_nodes(faults)])
+    await asyncio.sleep(faults.random.uniform(0.1, 0.6))
+    for node in faults.random.choice(([leader], cluster.nodes)):
+        cluster.crash(node, power_loss=faults.random.random() < 0.5)
+        faults.schedule_undo(faults.random.uniform(0.05, 2.0), partial(cluster.start, node))
+    restore_links()
+
+
 @shard_fault(3)
 async def clog_links(faults: FaultInjector) -> None:
     """Delay the requests that other shards send to the leader, and move leadership away from it meanwhile."""

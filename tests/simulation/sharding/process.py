@@ -8,10 +8,14 @@ from typing import TYPE_CHECKING
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import parse_address
 from durable_streams_cluster.membership.join import JoinResult
+from durable_streams_cluster.replica.effects import ReplicaEvent
+from durable_streams_cluster.replica.snapshots import SnapshotInstalled
 from durable_streams_cluster.routing.directory import Directory
 from durable_streams_cluster.routing.sharded_node import ShardedNode
 from durable_streams_cluster.server.sharding import Peering
 from durable_streams_cluster.service.fork_protocol import ForkStep
+from durable_streams_cluster.storage.codecs import Session
+from durable_streams_cluster.streams.commands import CloseSession
 from tests.simulation.node import Node, NodeProcess
 from tests.simulation.sharding.channels import SimChannel, dial
 
@@ -61,6 +65,27 @@ class ShardProcess(NodeProcess):
         assert self.services.sharded is not None
         self.sharded = self.services.sharded
         self.streams.fork_steps.listener = self._on_fork_step
+        self._restart_index = self.driver.group.view.applied.index
+        self._snapshot_index = 0
+        self.driver.subscribe(self._track_snapshots)
+        self._close_session = self.streams.close_session
+        self.streams.close_session = self._observed_close_session  # type: ignore[method-assign]
+
+    def _track_snapshots(self, event: ReplicaEvent) -> None:
+        if isinstance(event, SnapshotInstalled):
+            self._snapshot_index = event.last.index
+
+    async def _observed_close_session(self, command: CloseSession) -> Session | None:
+        """Count how the outcomes that a router receives have reached this process."""
+        session = await self._close_session(command)
+        coverage = self.deployment.coverage
+        if session is None:
+            coverage["session evicted"] += 1
+        elif session.outcomes:
+            coverage["session closed"] += 1
+            coverage["session closed after restart"] += command.start_index < self._restart_index
+            coverage["session closed after snapshot"] += command.start_index < self._snapshot_index
+        return session
 
     def _on_fork_step(self, step: ForkStep) -> None:
         if not self.ended:

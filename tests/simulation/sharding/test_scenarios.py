@@ -15,12 +15,13 @@ from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.service import backup_holds, pins
 from durable_streams_cluster.service.fork_protocol import AUDIT, CALL_TIMEOUT_S, AuditRequest, ForkStep
 from durable_streams_cluster.streams.commands import Create, Delete, Fork
-from durable_streams_cluster.streams.outcomes import Created, ForkSourceMissing, NotFound, SoftDeleted
+from durable_streams_cluster.streams.outcomes import Appended, Created, ForkSourceMissing, NotFound, SoftDeleted
 from tests.simulation.clients import TEXT, Client
 from tests.simulation.node import Node, NodeProcess
 from tests.simulation.shard_state import ShardState
 from tests.simulation.sharding.backups import BackupOperations, Checkpoint, recover, restore
 from tests.simulation.sharding.deployment import Deployment
+from tests.simulation.sharding.failover_workload import FailoverWorkload
 from tests.simulation.sharding.pins import check_pins, newest_states, wait_for_cleanup
 from tests.simulation.world import simulated_environment
 
@@ -248,5 +249,43 @@ def test_read_that_races_deletion_of_fork_finds_no_stream(is_recreated: bool) ->
         await asyncio.sleep(1.2)
         reader.node.disk.rejects_writes = False
         assert await read == NotFound()
+
+    run_scenario(main, (1, 3))
+
+
+@pytest.mark.parametrize("recovery", ["restart", "snapshot"])
+def test_router_gets_lost_results_from_member_that_has_not_kept_them_in_memory(recovery: str) -> None:
+    async def main(scenario: Scenario) -> None:
+        world = scenario.world
+        cluster = world.clusters[1]
+        router = world.nodes[0]
+        workload = FailoverWorkload(world, 1, Random(1), shard=1)
+        await workload.create()
+        await world.wait_until(lambda: all(node.serving for node in world.nodes), 1.0, TIMEOUT_S)
+        assert router.serving is not None
+        await workload.send_pipeline(router.serving)
+        member = scenario.fork_follower().node
+        if recovery == "snapshot":
+            cluster.crash(member)
+        for node in cluster.nodes:
+            world.network.block((node.name, router.name), silent=True)
+        pipeline = asyncio.ensure_future(workload.send_pipeline(router.serving))
+        await asyncio.sleep(1.4)
+        if recovery == "snapshot":
+            assert cluster.leader is not None
+            assert (leader := cluster.leader.serving) is not None
+            leader.driver.compact_log(leader.driver.status().applied_index)
+            command = Create(scenario.fork, TEXT, None, None, False, b"", None)
+            await leader.request(lambda: leader.streams.submit(command), 0.0, 0.0)
+        else:
+            cluster.crash(member, power_loss=True)
+        cluster.start(member)
+        world.network.unblock((member.name, router.name), silent=True)
+        assert {type(result) for result in await pipeline} == {Appended}
+        assert world.coverage[f"session closed after {recovery}"]
+        for node in cluster.nodes:
+            if node is not member:
+                world.network.unblock((node.name, router.name), silent=True)
+        await workload.finish()
 
     run_scenario(main, (1, 3))

@@ -10,6 +10,7 @@ from tests.simulation.loop import VirtualLoop
 from tests.simulation.rejected_workload import RejectedWorkload
 from tests.simulation.sharding.backup_workload import BackupWorkload
 from tests.simulation.sharding.deployment import Deployment
+from tests.simulation.sharding.failover_workload import FailoverWorkload
 from tests.simulation.sharding.faults import SHARD_FAULTS, SINGLE_NODE_FAULTS
 from tests.simulation.sharding.fork_workload import ForkWorkload
 from tests.simulation.sharding.late_write_workload import LateWriteWorkload
@@ -53,6 +54,7 @@ class ShardedWorld(Deployment):
             BackupWorkload(self, 400, new_random(), forks.ledger),
             RejectedWorkload(self, 500, Random(f"rejected {seed}")),
             LateWriteWorkload(self, 600, Random(f"late writes {seed}")),
+            *(FailoverWorkload(self, 800 + shard, Random(f"failover {seed} {shard}"), shard) for shard in range(2)),
         ]
         self.configure_packing()
         self.live_readers = [LiveReader(self, number, new_random(), random.choice(PLAIN_PATHS)) for number in range(2)]
