@@ -75,6 +75,26 @@ async def lose_write_results(faults: FaultInjector) -> None:
     restore_links()
 
 
+@shard_fault(4)
+async def lose_write_results_before_snapshot(faults: FaultInjector) -> None:
+    """Withhold a shard's replies to the others, except those of a member that has to catch up from a snapshot."""
+    cluster = faults.cluster
+    leader = cluster.leader
+    if leader is None or not faults.others(leader):
+        return
+    member = faults.random.choice(faults.others(leader))
+    cluster.crash(member)
+    restart = faults.register_undo(partial(cluster.start, member))
+    cluster.world.pipeline_until_s = cluster.loop.now_s + 0.4
+    faults.block_for([(node.name, other.name) for node in faults.others(member) for other in _foreign_nodes(faults)], 7)
+    await asyncio.sleep(0.6)
+    if leader.serving is not None:
+        driver = leader.serving.driver
+        driver.compact_log(driver.status().applied_index)
+    await asyncio.sleep(0.3)
+    restart()
+
+
 @shard_fault(3)
 async def clog_links(faults: FaultInjector) -> None:
     """Delay the requests that other shards send to the leader, and move leadership away from it meanwhile."""

@@ -12,6 +12,7 @@ import pytest
 from durable_streams_client.admin.backup.coordinator import CheckpointCoordinator
 from durable_streams_client.errors import AdminError
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
+from durable_streams_cluster.raft import RaftConfig
 from durable_streams_cluster.service import backup_holds, pins
 from durable_streams_cluster.service.fork_protocol import AUDIT, CALL_TIMEOUT_S, AuditRequest, ForkStep
 from durable_streams_cluster.streams.commands import Create, Delete, Fork
@@ -83,6 +84,7 @@ def run_scenario(main: Callable[[Scenario], Coroutine[Any, Any, None]], member_c
     """Run ``main`` without random faults, once the source exists."""
 
     async def run(world: Deployment) -> None:
+        world.settings = RaftConfig(cache_bytes=0)  # A follower then needs a snapshot once the log is compacted.
         world.heal()
         scenario = Scenario(world)
         async with asyncio.timeout(TIMEOUT_S):
@@ -273,7 +275,8 @@ def test_router_gets_lost_results_from_member_that_has_not_kept_them_in_memory(r
         await asyncio.sleep(1.4)
         if recovery == "snapshot":
             assert cluster.leader is not None
-            assert (leader := cluster.leader.serving) is not None
+            leader = cluster.leader.serving
+            assert leader is not None
             leader.driver.compact_log(leader.driver.status().applied_index)
             command = Create(scenario.fork, TEXT, None, None, False, b"", None)
             await leader.request(lambda: leader.streams.submit(command), 0.0, 0.0)
