@@ -100,8 +100,7 @@ class StreamsStub:
 
     Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
     OVERLOADED, STORAGE_FULL or UNAVAILABLE is skipped, and later requests still proceed. Responses arrive in any order
-    and carry the `request_id` of their request. If a gateway or a node of another shard answers a request with
-    OUTCOME_UNKNOWN, that request can still be applied after later ones. Use a producer to rule that out.
+    and carry the `request_id` of their request.
 
     If the call fails, unanswered requests may or may not have been applied. If the server ends it with OK, they were not
     applied; resend them on a new call. The server sets `draining` before it ends the call this way.
@@ -182,8 +181,7 @@ class StreamsAsyncStub(StreamsStub):
 
     Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
     OVERLOADED, STORAGE_FULL or UNAVAILABLE is skipped, and later requests still proceed. Responses arrive in any order
-    and carry the `request_id` of their request. If a gateway or a node of another shard answers a request with
-    OUTCOME_UNKNOWN, that request can still be applied after later ones. Use a producer to rule that out.
+    and carry the `request_id` of their request.
 
     If the call fails, unanswered requests may or may not have been applied. If the server ends it with OK, they were not
     applied; resend them on a new call. The server sets `draining` before it ends the call this way.
@@ -345,8 +343,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
 
         Requests for the same stream on the same call are applied in the order sent. A request that is rejected with
         OVERLOADED, STORAGE_FULL or UNAVAILABLE is skipped, and later requests still proceed. Responses arrive in any order
-        and carry the `request_id` of their request. If a gateway or a node of another shard answers a request with
-        OUTCOME_UNKNOWN, that request can still be applied after later ones. Use a producer to rule that out.
+        and carry the `request_id` of their request.
 
         If the call fails, unanswered requests may or may not have been applied. If the server ends it with OK, they were not
         applied; resend them on a new call. The server sets `draining` before it ends the call this way.
