@@ -53,7 +53,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):
-    """The deduplication state of one node or router (``replica.sessions``)."""
+    """The deduplication state of a router or a node (``replica.sessions``)."""
 
     index: Index
     """Index of the log entry with the session's latest command. The session with the lowest index is evicted first."""
