@@ -9,7 +9,7 @@
 
 Modules:
     ``commands``, ``outcomes``, ``view``: inputs, results and the storage interface. Start here.
-    ``state_machine``, ``append``: command application.
+    ``state_machine``, ``append``, ``repeated_create``: command application.
     ``metadata``, ``user_metadata``, ``offsets``, ``generations``: per-stream state and offsets.
     ``producers``, ``leases``, ``forks``, ``expiry``, ``retention``, ``compaction``, ``usage``: rules by topic.
     ``packing``, ``blocks``: the replacement of old records with compressed blocks, and their format.

@@ -27,6 +27,7 @@ from durable_streams_cluster.streams import (
     packing,
     pins,
     recovery,
+    repeated_create,
     retention,
     usage,
     write_mode,
@@ -71,10 +72,8 @@ from durable_streams_cluster.streams.metadata import (
     RequestedConfig,
     StreamMeta,
     StreamRef,
-    content_types_match,
 )
 from durable_streams_cluster.streams.outcomes import (
-    ConfigMismatch,
     Created,
     ForkAborted,
     LeaseExpired,
@@ -299,27 +298,9 @@ def _compare_existing(view: StreamView, ref: StreamRef, existing: StreamMeta, co
     """Compare a repeated PUT with the existing stream, and report the first mismatch, if any (PROTOCOL 5.1)."""
     if existing.deleted:
         return SoftDeleted()
-    requested, lease = existing.requested, leases.find_lease(existing, None)
-    differences = {
-        "Content-Type": not _matches_existing_type(existing, command),
-        "Stream-TTL": command.ttl_s != requested.ttl_s,
-        "Stream-Expires-At": command.expires_at_ms != requested.expires_at_ms,
-        "Stream-Closed": command.closed != existing.closed,
-        "Stream-Forked-From": command.fork != requested.fork,
-        "Stream-Metadata": command.user_metadata is not None
-        and not current_user_metadata(view, ref, existing).matches_repeated_put(command.user_metadata),
-        "Stream-Lease": command.lease is not None and (lease is None or lease.duration_ms != command.lease.duration_ms),
-    }
-    for field, differs in differences.items():
-        if differs:
-            return ConfigMismatch(field)
+    if (mismatch := repeated_create.read_config(view, ref, existing).find_mismatch(command)) is not None:
+        return mismatch
     return _created(existing, existed=True)
-
-
-def _matches_existing_type(existing: StreamMeta, command: Create) -> bool:
-    if command.content_type is None and command.fork is not None:
-        return True
-    return content_types_match(command.content_type or DEFAULT_CONTENT_TYPE, existing.content_type)
 
 
 def _created(meta: StreamMeta, *, existed: bool) -> Created:
