@@ -15,6 +15,7 @@
     ├── OffsetMismatchError                           ``if_match`` is not the tail offset
     ├── MetadataVersionMismatchError                  ``if_match`` is not the current metadata version
     ├── StreamFullError                               the stream reached its size limit
+    ├── QuotaExceededError                            the stream's owner reached a quota
     ├── ProducerFencedError                           a newer epoch of this producer has written
     ├── LeaseExpiredError                             the writer lease has expired
     ├── LeaseNotHeldError                             the writer lease was never acquired, or was released
@@ -174,6 +175,15 @@ class StreamFullError(DurableStreamError):
         self.max_bytes = max_bytes
 
 
+class QuotaExceededError(DurableStreamError):
+    """The write would exceed the owner's quota on streams or stored bytes, and nothing was stored.
+
+    A retry fails until the owner deletes or trims streams, or gets a larger quota.
+    """
+
+    code = "quota_exceeded"
+
+
 class ProducerFencedError(DurableStreamError):
     """Another instance of this producer has written to the stream. ``epoch`` is that instance's epoch."""
 
@@ -315,11 +325,9 @@ class OverloadedError(DurableStreamError):
     code = "overloaded"
     retryable = True
 
-    def __init__(self, message: str, retry_after_s: float = 1.0, *, is_over_quota: bool = False) -> None:
+    def __init__(self, message: str, retry_after_s: float = 1.0) -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
-        self.is_over_quota = is_over_quota
-        """Whether the write would exceed the quota of the stream's owner. Always False over HTTP."""
 
 
 class StorageFullError(OverloadedError):

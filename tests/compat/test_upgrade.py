@@ -100,7 +100,7 @@ def check_revocation_and_quota(node: FixtureNode) -> None:
     # A process answers 503 until it has read the revocation list.
     wait_until(lambda: (read_as("valid"), read_as("revoked")) == (200, 401), "the revocation was lost")
     with node.http(LIMITED_TOKEN) as http:
-        assert http.put("/v1/stream/quota/-/second").status_code == 429
+        assert http.put("/v1/stream/quota/-/second").status_code == 413
 
 
 def check_leases_expire(node: FixtureNode) -> None:

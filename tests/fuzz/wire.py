@@ -160,7 +160,7 @@ class Session:
             assert response.complete or response is received[-1], "a response follows an incomplete one"
             if response.until_close:
                 assert response is received[-1]
-            assert response.status < 500 or response.status in (501, 503), response
+            assert response.status < 500 or response.status == 503, response
             if response.status >= 400 and response.complete and not response.is_head_response:
                 self.check_error_body(response)
         return received

@@ -24,6 +24,7 @@ from durable_streams_client.client import Client
 from durable_streams_client.errors import (
     DurableStreamError,
     OverloadedError,
+    QuotaExceededError,
     ResultTooLargeError,
     StreamExistsError,
     StreamFullError,
@@ -41,7 +42,7 @@ MAX_TITLE_CHARACTERS = 100
 MAX_DEPTH = 100
 """The maximum nesting of a request. A much deeper message would exceed the recursion limit whenever it is read."""
 WRITE_TIMEOUT_S = 5.0
-"""The timeout of a write. It outlasts an election, and bounds the wait of a user who is over quota."""
+"""The timeout of a write. It outlasts an election, and bounds the wait of a user who is rate-limited."""
 
 
 class ChatSummary(TypedDict):
@@ -98,9 +99,11 @@ def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[An
             return PlainTextResponse("The chat was deleted.", 409, NO_STORE)
         except (TooLargeError, ResultTooLargeError, StreamFullError):
             return PlainTextResponse("The message or the chat is too large.", 413, NO_STORE)
+        except QuotaExceededError:
+            return PlainTextResponse("The storage quota is exhausted.", 413, NO_STORE)
         except OverloadedError as error:
             headers = {**NO_STORE, "Retry-After": str(math.ceil(error.retry_after_s))}
-            return PlainTextResponse("A quota or a rate limit is exhausted.", 429, headers)
+            return PlainTextResponse("The server is overloaded, or a rate limit is exceeded.", 429, headers)
 
     return handle
 

@@ -84,7 +84,7 @@ class ChatSessions(ChatBackend):
 
         Returns:
             Status 202 with the body of ``history_response``, once the request is committed. Otherwise, 400 if the
-            request is invalid, 409 if it conflicts with another page's, 413 if it is too large, or 429 if a quota is
+            request is invalid, 409 if it conflicts with another page's, or 413 if it is too large or a quota is
             exhausted.
 
         Raises:
@@ -124,7 +124,7 @@ class ChatSessions(ChatBackend):
             A JSON object with the ``messages``, the ``path`` and ``offset`` at which the page continues to read, the
             ``lastResponseId`` before that offset, and the chat's latest ``responseId``. The messages end before a
             response that the page must build itself, such as one in flight. The status is 400 if the chat ID is
-            invalid, and 429 if a quota is exhausted.
+            invalid, and 413 if a quota is exhausted.
 
         Raises:
             DurableStreamError: The chat could not be read or created.
@@ -259,7 +259,7 @@ class _AgUiSink:
         self._writer = ChunkWriter(self.producer)
 
     async def acquire_lease(self) -> None:
-        """Wait briefly for the lease. If a quota is exhausted, the producer itself would retry for an hour."""
+        """Wait briefly for the lease. Under backpressure, the producer itself would retry for an hour."""
         try:
             await asyncio.wait_for(self.producer.acquire_lease(), WRITE_TIMEOUT_S)
         except TimeoutError:

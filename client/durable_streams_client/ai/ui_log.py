@@ -23,6 +23,7 @@ from durable_streams_client.errors import (
     LeaseExpiredError,
     OffsetMismatchError,
     OverloadedError,
+    QuotaExceededError,
     StreamClosedError,
     StreamFullError,
     StreamNotFoundError,
@@ -123,7 +124,8 @@ class UIChatLog:
             with contextlib.suppress(StreamClosedError, StreamNotFoundError, LeaseExpiredError):
                 try:
                     await response.append(encode_chunks(end_chunks(ABORT_CHUNK)), close=True, timeout_s=WRITE_TIMEOUT_S)
-                except (OverloadedError, StreamFullError):  # A stop must work even if nothing more can be stored.
+                except (OverloadedError, QuotaExceededError, StreamFullError):
+                    # A stop must work even if nothing more can be stored.
                     await response.close(timeout_s=WRITE_TIMEOUT_S)
 
         await _retry(close)

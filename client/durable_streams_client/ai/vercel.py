@@ -64,7 +64,7 @@ class UIMessageStreams(ChatBackend):
 
     The metadata of each assistant message has a ``responseId`` and a ``responseStatus``, which is ``streaming``,
     ``finished``, ``stopped`` or ``failed``. Use the instance as an async context manager for the lifetime of the
-    application. Each handler responds with status 400 to invalid input, and with 429 to an exhausted quota.
+    application. Each handler responds with status 400 to invalid input, and with 413 to an exhausted quota.
     """
 
     _default_prefix = "chats"

@@ -6,7 +6,7 @@ import logging
 import psycopg
 
 from durable_streams_client.client import Client
-from durable_streams_client.errors import DurableStreamError, PostgresSyncError, RetentionGoneError
+from durable_streams_client.errors import DurableStreamError, PostgresSyncError, QuotaExceededError, RetentionGoneError
 from durable_streams_client.postgres import preflight
 from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.session import Session
@@ -92,6 +92,8 @@ class PostgresConnector:
 
 
 def _is_transient(error: Exception) -> bool:
+    if isinstance(error, QuotaExceededError):  # The slot retains the changes until an operator raises the quota.
+        return True
     if isinstance(error, DurableStreamError) and (error.retryable or error.maybe_applied):
         return True
     return isinstance(error, _TRANSIENT_ERRORS)

@@ -13,6 +13,7 @@ from durable_streams_client.errors import (
     DurableStreamError,
     OffsetMismatchError,
     PostgresSyncError,
+    QuotaExceededError,
     RetentionGoneError,
     StreamNotFoundError,
 )
@@ -217,5 +218,5 @@ class ControlStream:
             raise SessionInterruptedError("another process has changed the control stream") from None
         except DurableStreamError as error:
             message = f"cannot use the control stream {self._stream.path!r}: {error}"
-            is_transient = error.retryable or error.maybe_applied
+            is_transient = error.retryable or error.maybe_applied or isinstance(error, QuotaExceededError)
             raise (SessionInterruptedError if is_transient else PostgresSyncError)(message) from None

@@ -15,7 +15,6 @@ from durable_streams_client.errors import (
     DurableStreamError,
     MetadataVersionMismatchError,
     OffsetMismatchError,
-    OverloadedError,
     PermissionDeniedError,
     RetentionGoneError,
     StreamClosedError,
@@ -198,10 +197,9 @@ class StreamWriter:
         path = outbox.stream.path
         has_changed = isinstance(error, OffsetMismatchError | RetentionGoneError | StreamExistsError)
         is_missing = isinstance(error, StreamNotFoundError) and not isinstance(error, StreamDeletedError)
-        is_over_quota = isinstance(error, OverloadedError) and error.is_over_quota
         if has_changed or is_missing:
             outbox.offset = ""
-        elif (error.retryable or error.maybe_applied) and not is_over_quota:
+        elif error.retryable or error.maybe_applied:
             self._status.last_error = f"cannot append to {path!r}: {error}"
             await asyncio.sleep(_RETRY_DELAY_S)
         elif isinstance(error, AuthenticationError) or path == self._config.path:

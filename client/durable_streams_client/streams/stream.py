@@ -85,6 +85,7 @@ class Stream:
         Raises:
             StreamExistsError: The stream exists with a different configuration.
             InvalidJsonError, TooLargeError: ``body`` is invalid JSON text or exceeds ``max-append-bytes``.
+            QuotaExceededError: The stream's owner would exceed a quota.
             TypeError, ValueError: ``body`` does not suit the content type, or ``metadata`` is invalid.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
             OutcomeUnknownError: The request may or may not have taken effect.
@@ -181,6 +182,7 @@ class Stream:
             InvalidJsonError: ``data`` is invalid JSON text or an empty array.
             TooLargeError: ``data`` exceeds the server's ``max-append-bytes``.
             StreamFullError: The stream would exceed its size limit.
+            QuotaExceededError: The stream's owner would exceed its quota.
             TypeError, ValueError: ``data`` does not suit the stream's content type.
             OverloadedError, UnavailableError: Nothing was stored; safe to retry.
             OutcomeUnknownError: The append may or may not have been committed.

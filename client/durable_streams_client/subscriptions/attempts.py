@@ -10,7 +10,7 @@ import zlib
 from dataclasses import dataclass, replace
 from typing import Any
 
-from durable_streams_client.errors import DurableStreamError
+from durable_streams_client.errors import DurableStreamError, QuotaExceededError
 from durable_streams_client.subscriptions import dead_letters
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
 from durable_streams_client.transport.clock import loop_time
@@ -118,9 +118,11 @@ class StreamAttempts:
         self._record(Checkpoint(checksum, processed, dead_letters=self._checkpoint.dead_letters))
 
     def fail(self, error: BaseException) -> None:
-        """Record a failure. It does not count against the message if the cluster was unavailable."""
+        """Record a failure. It does not count against the message during an outage or a lack of quota."""
         is_outage = isinstance(error, DurableStreamError) and (error.retryable or error.maybe_applied)
-        failures = self._checkpoint.failures + (not is_outage)
+        failures = self._checkpoint.failures
+        if not is_outage and not isinstance(error, QuotaExceededError):
+            failures += 1
         self._log("failed to process message", error)
         checkpoint = replace(self._checkpoint, failures=failures, error=_describe(error))
         self._record(checkpoint, backs_off=failures < self._policy.max_attempts)

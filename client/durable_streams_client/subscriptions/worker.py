@@ -17,6 +17,7 @@ from durable_streams_client.errors import (
     ClaimedError,
     DurableStreamError,
     NoWorkError,
+    QuotaExceededError,
     RetentionGoneError,
     StreamClosedError,
     StreamNotFoundError,
@@ -245,7 +246,8 @@ class Worker:
             log.warning("worker lost its lease: %s", error, extra={"fields": {"worker": self.name}})
             self._drop_lease()
         except DurableStreamError as error:
-            if not (error.retryable or error.maybe_applied):
+            # A new cursor counts against the quota. A worker has no user to tell, so it waits for the quota too.
+            if not (error.retryable or error.maybe_applied or isinstance(error, QuotaExceededError)):
                 raise
             wait_s = self._backoff.next_delay_s(getattr(error, "retry_after_s", 0.0))
             log.warning("worker request failed (retrying): %s", error, extra={"fields": {"worker": self.name}})

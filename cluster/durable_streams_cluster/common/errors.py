@@ -4,7 +4,7 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
 
     ClusterError
     ├── Overloaded        retryable        too many bytes are in flight, or the store is stalled
-    │   └── OverQuota                      the write would exceed the owner's quota
+    ├── OverQuota                          the write would exceed the owner's quota
     ├── StorageFull       retryable        the disk is almost full
     ├── Unavailable       retryable        there is no leader, or this node is starting
     │   └── WrongShard                     the stream belongs to another shard
@@ -51,8 +51,11 @@ class Overloaded(ClusterError):
         self.retry_after_s = retry_after_s
 
 
-class OverQuota(Overloaded):
-    """A write would exceed the quota of the stream's owner. Unlike backpressure, this lasts until data is removed."""
+class OverQuota(ClusterError):
+    """A write would exceed the quota of the stream's owner, and nothing was stored.
+
+    It is not retryable, because it lasts until the owner removes data or gets a larger quota.
+    """
 
 
 class StorageFull(ClusterError):

@@ -54,9 +54,6 @@ PendingRead: TypeAlias = asyncio.Future[None]
 NodeReplica: TypeAlias = Replica[PendingWrite, PendingRead]
 NodeEffects: TypeAlias = Effects[PendingWrite]
 
-QUOTA_RETRY_AFTER_S: Final = 60
-"""Retry delay in seconds for an exceeded quota. Only deletion, trimming and expiry free up quota."""
-
 TIMED_OUT: Final = "timed out waiting for the leader or its disk; nothing was stored"
 SHUTTING_DOWN: Final = "this node is shutting down and got no response from a leader; nothing was stored"
 _MAYBE_STORED: Final = "timed out waiting for the leader or its disk; the write may or may not be stored"
@@ -223,7 +220,7 @@ def refusal_to_error(rejection: RetryableRejection) -> ClusterError:
                 if unit == "streams"
                 else f"storage quota exceeded: the stream's owner uses {used} of {limit} bytes"
             )
-            return OverQuota(f"{violation}; delete streams to free up quota; nothing was stored", QUOTA_RETRY_AFTER_S)
+            return OverQuota(f"{violation}; delete streams to free up quota; nothing was stored")
         case SlotNotOwned(slot, shard):
             return WrongShard(f"the stream is in slot {slot}, which shard {shard} does not own; nothing was stored")
         case ForkPending(path, source):

@@ -58,6 +58,7 @@ GRPC_STATUS_NAMES: Final[Mapping["Error.Code.ValueType", str]] = {
     Error.OFFSET_MISMATCH: "FAILED_PRECONDITION",
     Error.METADATA_VERSION_MISMATCH: "FAILED_PRECONDITION",
     Error.STREAM_FULL: "FAILED_PRECONDITION",
+    Error.QUOTA_EXCEEDED: "FAILED_PRECONDITION",
     Error.PRODUCER_FENCED: "FAILED_PRECONDITION",
     Error.SEQUENCE_GAP: "FAILED_PRECONDITION",
     Error.LEASE_EXPIRED: "FAILED_PRECONDITION",
@@ -118,6 +119,8 @@ def _encode_cluster_error(error: ClusterError) -> Error:
         code, retry_after_s = Error.OVERLOADED, error.retry_after_s
     elif isinstance(error, StorageFull):
         code, retry_after_s = Error.STORAGE_FULL, error.retry_after_s
+    elif isinstance(error, OverQuota):
+        code, retry_after_s = Error.QUOTA_EXCEEDED, 0
     elif isinstance(error, OutcomeUnknown):
         code, retry_after_s = Error.OUTCOME_UNKNOWN, 0
     elif isinstance(error, DataLoss):
@@ -132,7 +135,6 @@ def _encode_cluster_error(error: ClusterError) -> Error:
         retryable=error.retryable,
         maybe_applied=error.maybe_applied,
         retry_after_ms=1000 * retry_after_s,
-        over_quota=isinstance(error, OverQuota),
     )
 
 

@@ -24,7 +24,7 @@ from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.auth.scopes import Operation
 from durable_streams_cluster.common.asgi import Message, Receive, Scope, Send
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Overloaded
+from durable_streams_cluster.common.errors import ClusterError, Forbidden, Overloaded
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.path_cache import PathCache
@@ -237,6 +237,8 @@ class HttpApp:
             request = Request(method, raw_path, scope["query_string"], headers, origin, scope, receive, meter.send)
             meter.route, target = api.resolve(request)
             response = await self._dispatch(api, meter.route, target, request)
+        except Forbidden as error:
+            response = responses.missing_scope(error, is_producer=_is_producer_append(scope))
         except (BadRequest, ClusterError, RequestRejected) as error:
             response = _to_response(error)
         return response if response is None or response.status < 400 else api.translate_error(response)
@@ -574,6 +576,10 @@ def _is_multiplexed(raw_path: bytes, method: str, query: bytes) -> bool:
     return raw_path in paths.LIST_PATHS and method == "POST" and b"live=sse" in query.split(b"&")
 
 
+def _is_producer_append(scope: Scope) -> bool:
+    return scope["method"] == "POST" and any(name == b"producer-id" for name, _ in scope["headers"])
+
+
 def _to_response(error: BadRequest | ClusterError | RequestRejected) -> Response:
     return error.response if isinstance(error, RequestRejected) else responses.from_error(error)
 
@@ -619,7 +625,7 @@ async def respond(scope: Scope, send: Send, response: Response) -> None:
 async def reject_origin(scope: Scope, _receive: Receive, send: Send) -> None:
     """Serve a request that ``cors.is_forbidden_write`` has identified (ASGI 3)."""
     message = "the page's origin may not write; add it to the cors-origins setting"
-    await respond(scope, send, responses.problem(403, "forbidden", message, field="Origin"))
+    await respond(scope, send, responses.forbidden(message, (), is_producer=_is_producer_append(scope), field="Origin"))
 
 
 def _preflight(headers: dict[bytes, bytes], *, is_stream: bool) -> Response:

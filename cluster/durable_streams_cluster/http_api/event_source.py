@@ -37,7 +37,7 @@ def parse_event_id(event_id: str, field: str) -> tuple[Offset, bool]:
 
 def keep_reconnecting(response: Response, method: str, query: bytes, headers: Headers) -> Response:
     """Replace a transient error for an ``EventSource`` with an empty event stream. Return other responses unchanged."""
-    is_transient = response.status == 429 or response.status > 500  # The status 500 reports lost data.
+    is_transient = response.status == 429 or response.status > 500  # The status 500 reports a bug.
     is_sse = method == "GET" and not _SSE_PARAMETERS.isdisjoint(query.split(b"&"))
     if not (is_transient and is_sse and (is_event_source(headers) or b"lastEventId=" in query)):
         return response

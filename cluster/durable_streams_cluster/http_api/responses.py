@@ -17,6 +17,7 @@ from durable_streams_cluster.common.errors import (
     Forbidden,
     OutcomeUnknown,
     Overloaded,
+    OverQuota,
     StorageFull,
     Unauthenticated,
 )
@@ -159,17 +160,24 @@ def from_error(
     503 guarantees that nothing was stored. After an unknown outcome, producer appends and idempotent requests
     (including a close without a body) get 504 and can be retried. A plain append gets 409 instead, because the official
     clients retry after a 5xx and would store it twice.
+
+    The official clients retry after 429 and 5xx without limit, so only a condition that ends without any action by the
+    caller may have such a status. See docs/reference/errors.md#official-clients.
     """
     if isinstance(error, BadRequest):
         return bad_request(error)
-    if isinstance(error, Unauthenticated | Forbidden):
-        return _auth_error(error)
+    if isinstance(error, Forbidden):
+        return missing_scope(error, is_producer=False)
+    if isinstance(error, Unauthenticated):
+        return _unauthenticated(error)
     if isinstance(error, Overloaded):
         return problem(429, "overloaded", str(error), (integer_header(b"retry-after", error.retry_after_s),))
     if isinstance(error, StorageFull):
         return problem(507, "storage_full", str(error), (integer_header(b"retry-after", error.retry_after_s),))
+    if isinstance(error, OverQuota):
+        return problem(413, "quota_exceeded", str(error))
     if isinstance(error, DataLoss):
-        return problem(500, "data_loss", str(error))
+        return problem(424, "data_loss", str(error))  # A client would take 410 for a trim, and skip the data.
     if isinstance(error, OutcomeUnknown):
         if plain_append:
             return problem(409, "outcome_unknown", str(error))
@@ -178,13 +186,26 @@ def from_error(
     return problem(503, "unavailable", str(error), (integer_header(b"retry-after", 1),))
 
 
-def _auth_error(error: Unauthenticated | Forbidden) -> Response:
-    """Build a 401 or 403. If the request had no credentials, the challenge has no error code (RFC 6750 section 3)."""
-    if isinstance(error, Forbidden):
-        challenge = (
-            b'Bearer realm="durable-streams", error="insufficient_scope", scope="%s"' % error.required_scope.encode()
-        )
-        return problem(403, "forbidden", str(error), ((b"www-authenticate", challenge),))
+def missing_scope(error: Forbidden, *, is_producer: bool) -> Response:
+    """Build the response to a principal that lacks a scope."""
+    scope = error.required_scope.encode()
+    challenge = b'Bearer realm="durable-streams", error="insufficient_scope", scope="%s"' % scope
+    return forbidden(str(error), ((b"www-authenticate", challenge),), is_producer=is_producer)
+
+
+def forbidden(message: str, headers: tuple[Header, ...], *, is_producer: bool, **details: object) -> Response:
+    """Build the response to a request that is not allowed.
+
+    A producer's append gets 401, because 403 means that its epoch is stale (PROTOCOL 5.2.1). The official producer
+    would then claim the next epoch and resend its batch, without delay and without limit.
+    """
+    if is_producer:
+        return problem(401, "forbidden", message, headers, **details)
+    return problem(403, "forbidden", message, headers, **details)
+
+
+def _unauthenticated(error: Unauthenticated) -> Response:
+    """Build a 401. If the request had no credentials, the challenge has no error code (RFC 6750 section 3)."""
     error_attribute = b', error="invalid_token"' if error.has_credentials else b""
     challenge = b'Bearer realm="durable-streams"' + error_attribute
     return problem(401, "unauthenticated", str(error), ((b"www-authenticate", challenge),))

@@ -24,11 +24,11 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits, max_lingering
-from durable_streams_cluster.http_api.app import reject_origin
+from durable_streams_cluster.http_api.app import METHODS, reject_origin
 from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICATED_KEY, certificate_names
 from durable_streams_cluster.http_api.cors import is_forbidden_write
 from durable_streams_cluster.http_api.fast_path import FastRequest
-from durable_streams_cluster.http_api.responses import problem
+from durable_streams_cluster.http_api.responses import Header, problem
 from durable_streams_cluster.http_server.exchange import App, Exchange, ResponseState
 from durable_streams_cluster.http_server.request_head import is_valid_host, split_target, without_upgrade
 from durable_streams_cluster.net.listener import acked_bytes_while_sending
@@ -55,10 +55,9 @@ BYTES_PER_PERMIT = 8 * KIB
 """Input of an unauthenticated connection that is parsed per permit. As one-byte chunks, it takes about 0.4 ms."""
 
 
-def _serialize_rejection(status: int, code: str, message: str) -> bytes:
+def _serialize_rejection(status: int, code: str, message: str, *headers: Header) -> bytes:
     """Serialize an error response without its status line and date, in the application's format, with CORS headers."""
-    retry = ((b"retry-after", b"1"),) if status == 503 else ()
-    response = problem(status, code, message, (*retry, (b"connection", b"close")))
+    response = problem(status, code, message, (*headers, (b"connection", b"close")))
     lines = [*response.headers, (b"content-length", b"%d" % len(response.body))]
     return b"".join([*(b"%s: %s\r\n" % line for line in lines), b"\r\n", response.body])
 
@@ -67,11 +66,13 @@ REJECTIONS = {
     400: _serialize_rejection(
         400, "bad_request", "the request is malformed or does not have exactly one valid Host header"
     ),
+    405: _serialize_rejection(405, "method_not_allowed", "the server does not support CONNECT", (b"allow", METHODS)),
     408: _serialize_rejection(408, "request_timeout", "the request head was not received within the timeout"),
     414: _serialize_rejection(414, "target_too_long", "the request target is too long"),
     431: _serialize_rejection(431, "head_too_large", "the request head is too large"),
-    501: _serialize_rejection(501, "method_not_supported", "the method is not supported"),
-    503: _serialize_rejection(503, "unavailable", "too many connections, or the server is shutting down"),
+    503: _serialize_rejection(
+        503, "unavailable", "too many connections, or the server is shutting down", (b"retry-after", b"1")
+    ),
 }
 
 
@@ -730,7 +731,7 @@ class Connection(asyncio.Protocol):
     def _record_upgrade_offer(self) -> None:
         """Record that the parser stops here because the client offers a protocol upgrade."""
         if self.parser.get_method() == b"CONNECT":
-            raise _RejectedError(501)
+            raise _RejectedError(405)
         self.has_upgrade_offer = True
 
     def _without_upgrade(self, rest: bytes) -> bytes:

@@ -232,7 +232,7 @@ class ForkRejected(msgspec.Struct, frozen=True, tag=True):
 class RetryableRejection(msgspec.Struct, frozen=True):
     """Base class of the results that are not final: nothing was stored, and the same request may succeed later.
 
-    The driver reports each as a retryable ``ClusterError``, so the APIs never see one.
+    The driver reports each as a ``ClusterError``, so the APIs never see one.
     """
 
 

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 
-from durable_streams_cluster.common.errors import ClusterError, StorageError
+from durable_streams_cluster.common.errors import ClusterError, OverQuota, StorageError
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.telemetry.metrics import Metrics
 
@@ -57,9 +57,16 @@ class Supervisor:
         fields = {"task": name, **fields, "error": str(error)}
         if isinstance(error, StorageError) and self._on_storage_error is not None:
             self._on_storage_error(error)
-        elif isinstance(error, ClusterError) and (error.retryable or error.maybe_applied):
+        elif _can_postpone(error):
             self._metrics.background_task_errors[name, "postponed"] += 1
             log.info("background task postponed", extra={"fields": fields})
         else:
             self._metrics.background_task_errors[name, "failed"] += 1
             log.error("background task failed", exc_info=error, extra={"fields": fields})
+
+
+def _can_postpone(error: BaseException) -> bool:
+    """Return whether a task only has to wait. An owner's exhausted quota is not a fault of the server."""
+    if isinstance(error, OverQuota):
+        return True
+    return isinstance(error, ClusterError) and (error.retryable or error.maybe_applied)

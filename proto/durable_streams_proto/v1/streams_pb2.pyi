@@ -1768,6 +1768,10 @@ class Error(_message.Message):
         """The stream already has `max_leases` producer leases."""
         DATA_LOSS: Error._Code.ValueType  # 30
         """Data that the request needs is missing from the bucket, or damaged. A retry fails until an operator repairs it."""
+        QUOTA_EXCEEDED: Error._Code.ValueType  # 31
+        """The write would exceed a quota of the stream's owner. Nothing was stored. A retry fails until the owner removes
+        data or gets a larger quota.
+        """
 
     class Code(_Code, metaclass=_CodeEnumTypeWrapper): ...
     CODE_UNSPECIFIED: Error.Code.ValueType  # 0
@@ -1834,6 +1838,10 @@ class Error(_message.Message):
     """The stream already has `max_leases` producer leases."""
     DATA_LOSS: Error.Code.ValueType  # 30
     """Data that the request needs is missing from the bucket, or damaged. A retry fails until an operator repairs it."""
+    QUOTA_EXCEEDED: Error.Code.ValueType  # 31
+    """The write would exceed a quota of the stream's owner. Nothing was stored. A retry fails until the owner removes
+    data or gets a larger quota.
+    """
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
@@ -1849,7 +1857,6 @@ class Error(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     STREAM_SEQ_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
-    OVER_QUOTA_FIELD_NUMBER: _builtins.int
     CLOSED_FIELD_NUMBER: _builtins.int
     MAX_LEASES_FIELD_NUMBER: _builtins.int
     code: Global___Error.Code.ValueType
@@ -1868,8 +1875,6 @@ class Error(_message.Message):
     received_seq: _builtins.int
     retry_after_ms: _builtins.int
     stream_seq: _builtins.bytes
-    over_quota: _builtins.bool
-    """With OVERLOADED: the write would exceed the quota of the stream's owner."""
     closed: _builtins.bool
     max_leases: _builtins.int
     @_builtins.property
@@ -1893,13 +1898,12 @@ class Error(_message.Message):
         retry_after_ms: _builtins.int = ...,
         stream_seq: _builtins.bytes = ...,
         detail: _any_pb2.Any | None = ...,
-        over_quota: _builtins.bool = ...,
         closed: _builtins.bool = ...,
         max_leases: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "max_leases", b"max_leases", "maybe_applied", b"maybe_applied", "message", b"message", "offset", b"offset", "over_quota", b"over_quota", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "max_leases", b"max_leases", "maybe_applied", b"maybe_applied", "message", b"message", "offset", b"offset", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

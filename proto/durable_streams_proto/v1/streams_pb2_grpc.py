@@ -121,6 +121,7 @@ class StreamsServicer(object):
 
     def Create(self, request, context):
         """Creates a stream, or confirms that an identical one exists. With `fork`, forks another stream (PROTOCOL 5.1, 4.2).
+        It needs the `create` scope, but `read` or `append` is enough if the stream exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

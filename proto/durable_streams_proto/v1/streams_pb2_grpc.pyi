@@ -47,7 +47,9 @@ class StreamsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> StreamsAsyncStub: ...
     Create: _grpc.UnaryUnaryMultiCallable[_streams_pb2.CreateRequest, _streams_pb2.CreateResponse]
-    """Creates a stream, or confirms that an identical one exists. With `fork`, forks another stream (PROTOCOL 5.1, 4.2)."""
+    """Creates a stream, or confirms that an identical one exists. With `fork`, forks another stream (PROTOCOL 5.1, 4.2).
+    It needs the `create` scope, but `read` or `append` is enough if the stream exists.
+    """
     Append: _grpc.UnaryUnaryMultiCallable[_streams_pb2.AppendRequest, _streams_pb2.AppendResponse]
     """Appends to a stream, closes it, or both (PROTOCOL 5.2, 5.3). Use Write for high request rates."""
     Delete: _grpc.UnaryUnaryMultiCallable[_streams_pb2.DeleteRequest, _streams_pb2.DeleteResponse]
@@ -128,7 +130,9 @@ class StreamsStub:
 class StreamsAsyncStub(StreamsStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Create: _aio.UnaryUnaryMultiCallable[_streams_pb2.CreateRequest, _streams_pb2.CreateResponse]  # type: ignore[assignment]
-    """Creates a stream, or confirms that an identical one exists. With `fork`, forks another stream (PROTOCOL 5.1, 4.2)."""
+    """Creates a stream, or confirms that an identical one exists. With `fork`, forks another stream (PROTOCOL 5.1, 4.2).
+    It needs the `create` scope, but `read` or `append` is enough if the stream exists.
+    """
     Append: _aio.UnaryUnaryMultiCallable[_streams_pb2.AppendRequest, _streams_pb2.AppendResponse]  # type: ignore[assignment]
     """Appends to a stream, closes it, or both (PROTOCOL 5.2, 5.3). Use Write for high request rates."""
     Delete: _aio.UnaryUnaryMultiCallable[_streams_pb2.DeleteRequest, _streams_pb2.DeleteResponse]  # type: ignore[assignment]
@@ -212,7 +216,9 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
         request: _streams_pb2.CreateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_streams_pb2.CreateResponse, _abc.Awaitable[_streams_pb2.CreateResponse]]:
-        """Creates a stream, or confirms that an identical one exists. With `fork`, forks another stream (PROTOCOL 5.1, 4.2)."""
+        """Creates a stream, or confirms that an identical one exists. With `fork`, forks another stream (PROTOCOL 5.1, 4.2).
+        It needs the `create` scope, but `read` or `append` is enough if the stream exists.
+        """
 
     @_abc_1.abstractmethod
     def Append(

@@ -295,8 +295,7 @@ async def test_invalid_request_and_stop_do_not_create_chat(server: Server) -> No
         assert [listed async for listed in chat.client.list(chat.stream.path)] == []
 
 
-async def test_exhausted_quota_yields_429(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("durable_streams_client.ai.tanstack.WRITE_TIMEOUT_S", 0.2)
+async def test_exhausted_quota_yields_413(tmp_path: Path) -> None:
     key, auth_file = "k" * 40, tmp_path / "auth.toml"
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = "100B"\n')
@@ -304,7 +303,7 @@ async def test_exhausted_quota_yields_429(tmp_path: Path, monkeypatch: pytest.Mo
         async with Client(node.url, token=tokens.mint(key, allow=["all:tenants/"])) as client:
             chat = Chat(client, "ann", ChatSessions(client))
             assert (await chat.history())["messages"] == []
-            assert (await chat.post({"messages": [USER_MESSAGE]})).status_code == 429
+            assert (await chat.post({"messages": [USER_MESSAGE]})).status_code == 413
 
 
 async def test_stop_works_when_quota_is_exhausted(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from durable_streams_client import Client, ModelError, OutcomeUnknownError, OverloadedError, Stream, tokens
+from durable_streams_client import Client, ModelError, OutcomeUnknownError, QuotaExceededError, Stream, tokens
 from durable_streams_client.ai import UIMessageStreams, tenant_prefix, ui_log, vercel
 from durable_streams_client.ai.chunks import SseParser
 from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
@@ -196,27 +196,26 @@ async def test_request_with_lost_acknowledgement_is_stored_once(server: Server, 
         assert await chat.texts() == ["a", "A"]
 
 
-async def test_tenant_over_quota_gets_429(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(ui_log, "WRITE_TIMEOUT_S", 1.5)
+async def test_tenant_over_quota_gets_413(tmp_path: Path) -> None:
     key, auth_file = "ab" * 32, tmp_path / "auth.toml"
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n[tenants]\nstored-bytes = 20000\n')
     auth_file.chmod(0o600)
     with running_server("--in-memory", auth_file=str(auth_file)) as node:
         async with Client(f"{LOOPBACK}:{node.ports['grpc']}", token=tokens.mint(key, allow=["all:*"])) as client:
             sent = await Chat(client, UIMessageStreams(client), "alice").send([user("a", "x" * 30_000)])
-    assert sent.status_code == 429
+    assert sent.status_code == 413
 
 
 async def test_exhausted_quota_rejects_send_but_not_stop(server: Server, monkeypatch: Any) -> None:
     async def reject(*_arguments: Any, **_options: Any) -> None:
-        raise OverloadedError("over quota", 60, is_over_quota=True)
+        raise QuotaExceededError("over quota")
 
     async with open_chat(server) as chat:
         sent = await chat.send([user("a")])
         monkeypatch.setattr(Stream, "append", reject)
         await chat.helper.stop_response(chat.id, await chat.newest("responseId"), tenant=chat.tenant)
         assert (await read_events(sent))[-1] == {"type": "abort"}
-        assert (await chat.send([user("b")])).status_code == 429
+        assert (await chat.send([user("b")])).status_code == 413
         assert len(await chat.stream_sizes()) == 2
 
 

@@ -3,7 +3,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_client.errors import PermissionDeniedError, PostgresSyncError, UnavailableError
+from durable_streams_client.errors import PermissionDeniedError, PostgresSyncError, QuotaExceededError, UnavailableError
 from durable_streams_client.postgres.catalog import TableVersion
 from durable_streams_client.postgres.control import Checkpoint, SourceState, TableState, find_gap
 from durable_streams_client.postgres.tasks import SessionInterruptedError
@@ -135,6 +135,7 @@ async def test_unchanged_values_cause_no_append() -> None:
     [
         (lose_response, SessionInterruptedError),
         (reject(UnavailableError("no leader")), SessionInterruptedError),
+        (reject(QuotaExceededError("over quota")), SessionInterruptedError),
         (reject(PermissionDeniedError("no scope")), PostgresSyncError),
     ],
 )

@@ -16,6 +16,7 @@ from durable_streams_client.errors import (
     OutcomeUnknownError,
     OverloadedError,
     PermissionDeniedError,
+    QuotaExceededError,
     StreamClosedError,
     TooLargeError,
     UnavailableError,
@@ -493,7 +494,7 @@ async def test_stream_with_another_content_type_is_suspended() -> None:
         assert "has the content type text/plain" in session.status.problems[f"stream {OTHER}"]
 
 
-@pytest.mark.parametrize("error", [PermissionDeniedError("no scope"), OverloadedError("quota", is_over_quota=True)])
+@pytest.mark.parametrize("error", [PermissionDeniedError("no scope"), QuotaExceededError("quota")])
 async def test_next_session_reports_gap_of_suspended_stream(error: DurableStreamError) -> None:
     async with open_written_session() as (cluster, session):
         cluster.faults[TENANT].append(reject(error))

@@ -387,6 +387,30 @@ async def test_partitioned_worker_cancels_handlers_at_lease_expiry(
         monkeypatch.undo()
 
 
+async def test_worker_outlasts_exhausted_quota(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A quota that rejects the handler's write or the worker's own request stops no worker and drops no message."""
+    async with client_and_name(target) as (client, name):
+        await client.subscription(name).create(f"{name}/*")
+        await write(client, f"{name}/a", 1)
+        rejections = [e.QuotaExceededError("over quota") for _ in range(FAST.max_attempts + 1)]
+        is_handled = asyncio.Event()
+
+        async def reject_once(*_arguments: object, **_options: object) -> None:
+            monkeypatch.undo()
+            raise e.QuotaExceededError("over quota")
+
+        async def handler(_work: WorkItem) -> None:
+            if rejections:
+                raise rejections.pop()
+            is_handled.set()
+
+        monkeypatch.setattr(client.session.transport.subscriptions, "ack", reject_once)
+        async with client.subscription(name).worker(retry=FAST) as worker, asyncio.TaskGroup() as tasks:
+            working = tasks.create_task(worker.run(handler))
+            await is_handled.wait()
+            working.cancel()
+
+
 async def test_rejects_dot_segments_and_unentered_worker(target: str) -> None:
     async with client_and_name(target) as (client, name):
         subscription = client.subscription(name)

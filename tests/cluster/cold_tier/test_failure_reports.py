@@ -85,7 +85,7 @@ def fail_requests(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     monkeypatch.setattr(ObjectStoreBucket, method, fail)
 
 
-@pytest.mark.parametrize(("fault", "status", "code"), [("loss", 500, "data_loss"), ("outage", 503, "unavailable")])
+@pytest.mark.parametrize(("fault", "status", "code"), [("loss", 424, "data_loss"), ("outage", 503, "unavailable")])
 async def test_every_kind_of_read_reports_the_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, status: int, code: str
 ) -> None:
@@ -110,7 +110,7 @@ async def test_live_readers_stop_retrying_after_data_loss(tmp_path: Path) -> Non
     async with running_node(tmp_path) as node:
         node.delete_objects()
         event_source = {"accept": "text/event-stream", "cache-control": "no-cache"}
-        assert (await node.http.get(f"/v1/stream/{COLD}?offset=-1&live=sse", headers=event_source)).status_code == 500
+        assert (await node.http.get(f"/v1/stream/{COLD}?offset=-1&live=sse", headers=event_source)).status_code == 424
         for transport in ("http", "grpc"):
             client = node.client(transport)
             async with client, client.stream(LIVE).consume() as live, client.stream(COLD).consume() as cold:
@@ -130,7 +130,7 @@ async def test_lost_stream_does_not_fail_multiplexed_read(tmp_path: Path) -> Non
         events = (await node.http.post("/v1/stream/?live=sse", json={"streams": streams})).text.split("\n\n")
     (cold,) = (event for event in events if event.endswith("id:cold"))
     error = json.loads(cold.splitlines()[1].removeprefix("data:"))
-    assert (error["status"], error["code"], error["retrying"]) == (500, "data_loss", False)
+    assert (error["status"], error["code"], error["retrying"]) == (424, "data_loss", False)
     assert any("still here" in event for event in events)
 
 

@@ -84,12 +84,12 @@ READ_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
 SECONDS = st.integers(1, 3600)
 CLUSTER_ERRORS: Mapping[type, st.SearchStrategy[ClusterError]] = {
     errors.Overloaded: st.builds(errors.Overloaded, TEXTS, SECONDS),
-    errors.OverQuota: st.builds(errors.OverQuota, TEXTS, SECONDS),
     errors.StorageFull: st.builds(errors.StorageFull, TEXTS, SECONDS),
 } | {
     kind: st.builds(kind, TEXTS)
     for kind in [
         errors.Unavailable,
+        errors.OverQuota,
         errors.DataLoss,
         errors.ShuttingDown,
         errors.WrongShard,
@@ -143,7 +143,7 @@ def test_cluster_error_round_trips(error: ClusterError) -> None:
     assert responses.from_error(result) == responses.from_error(error)
     in_sdk = to_sdk_error(grpc_status.encode_error(error))
     assert (in_sdk.maybe_applied, str(in_sdk)) == (error.maybe_applied, str(error))
-    assert getattr(in_sdk, "is_over_quota", False) == isinstance(error, errors.OverQuota)
+    assert (in_sdk.code == "quota_exceeded") == isinstance(error, errors.OverQuota)
 
 
 @given(BAD_REQUESTS)

@@ -68,7 +68,10 @@ async def test_stores_append_only_from_listed_or_own_origin(
         await client.put("/v1/stream/s")
         append = await client.post("/v1/stream/s", content="x", headers=headers)
         read = await client.get("/v1/stream/s")
+        producer = {"producer-id": "p", "producer-epoch": "0", "producer-seq": "0"}
+        batch = await client.post("/v1/stream/s", content="y", headers=headers | producer)
     assert (append.status_code, read.text) == ((204, "x") if is_stored else (403, ""))
+    assert batch.status_code == (200 if is_stored else 401), "a producer would take 403 for a stale epoch"
 
 
 def test_ignores_default_port_of_listed_origin() -> None:

@@ -165,7 +165,7 @@ async def test_ignores_host_in_trailers() -> None:
         (b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 1\r\ntransfer-encoding: chunked\r\n\r\n", 400),
         (b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 1\r\ncontent-length: 2\r\n\r\n", 400),
         (b"POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n", 400),
-        (b"CONNECT example.com:80 HTTP/1.1\r\nhost: a\r\n\r\n", 501),
+        (b"CONNECT example.com:80 HTTP/1.1\r\nhost: a\r\n\r\n", 405),
     ],
 )
 async def test_rejects_malformed_request(sent: bytes, status: int) -> None:

@@ -131,7 +131,9 @@ async def test_results_equal_those_of_the_local_service() -> None:
         assert await client.head("s") == await client.read("s", START) == NotFound()
 
 
-@pytest.mark.parametrize("error", [OverQuota("full", 60), BadRequest("body", "is wrong", "code"), Unavailable("no")])
+@pytest.mark.parametrize(
+    "error", [OverQuota("full"), Overloaded("busy", 60), BadRequest("body", "is wrong", "code"), Unavailable("no")]
+)
 async def test_errors_keep_their_type_and_fields(error: Exception) -> None:
     async with running_link() as link:
         link.world.streams.submit = Mock(side_effect=error)  # type: ignore[method-assign]

@@ -59,6 +59,7 @@ APPENDS = (BYTE_RATE, BYTE_QUOTA, POLICY)
 CREATES = (*APPENDS, STREAM_QUOTA)
 UNAUTHENTICATED, FORBIDDEN = ("401", "UNAUTHENTICATED"), ("403", "PERMISSION_DENIED")
 FENCED = ("409", "SUBSCRIPTION")
+OVER_QUOTA = ("413", "QUOTA_EXCEEDED")
 OVERLOADED, FULL = ("429", "OVERLOADED"), ("413", "STREAM_FULL", "too-large")
 
 
@@ -452,8 +453,8 @@ async def find_violations(deployment: Deployment, server: str, table: Mapping[st
     await check("request rate", auth_file(limits="requests-per-second = 1"), lambda _: OVERLOADED)
     await check_limit(BYTE_RATE, "append-bytes-per-second = 1", lambda _: OVERLOADED)
     await check_limit(LIVE_READS, "live-reads = 1", lambda _: OVERLOADED)
-    await check_limit(STREAM_QUOTA, "streams = 1", lambda _: OVERLOADED)
-    await check_limit(BYTE_QUOTA, "stored-bytes = 1", lambda _: OVERLOADED)
+    await check_limit(STREAM_QUOTA, "streams = 1", lambda _: OVER_QUOTA)
+    await check_limit(BYTE_QUOTA, "stored-bytes = 1", lambda _: OVER_QUOTA)
     await check_limit(POLICY, "", lambda _: FULL)
     await check("allowed", auth_file(), lambda row: [row.allowed], lambda _: True)
     return violations

@@ -12,7 +12,7 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.errors import OverQuota
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.features.yjs.paths import Document
 from durable_streams_cluster.routing.calls import SingleShardCalls
@@ -59,8 +59,8 @@ def usage_of(server: GrpcNode, owner: str = OWNER) -> OwnerUsage:
 
 async def quota_error(call: object) -> str:
     code, error = await expect_error(call)
-    assert (code, error.code) == (grpc.StatusCode.RESOURCE_EXHAUSTED, pb.Error.OVERLOADED)
-    assert error.retry_after_ms == 60_000
+    assert (code, error.code) == (grpc.StatusCode.FAILED_PRECONDITION, pb.Error.QUOTA_EXCEEDED)
+    assert not error.retryable
     assert error.message.endswith("delete streams to free up quota; nothing was stored")
     return error.message
 
@@ -122,7 +122,7 @@ async def test_internal_streams_are_charged_except_for_bookkeeping() -> None:
     streams = quota_service(await start_node())
     await streams.submit(replace(create("__ds/s"), owner=OWNER))
     command = append("__ds/s", b"more than ten bytes")
-    with pytest.raises(Overloaded, match="storage quota exceeded"):
+    with pytest.raises(OverQuota, match="storage quota exceeded"):
         await streams.submit(command)
     assert isinstance(await streams.submit(replace(command, is_quota_exempt=True)), Appended)
     assert isinstance(await streams.submit(replace(command, close=True)), Appended)
@@ -136,7 +136,7 @@ async def test_quota_holds_for_append_while_create_is_in_flight(earlier_owner: s
     quota_service(world).submit(Delete("s"))
     quota_service(world).submit(replace(create("s"), owner=OWNER, body=b"123456"))
     too_large, fitting = (quota_service(world).submit(append("s", body)) for body in (b"abcde", b"7890"))
-    with pytest.raises(Overloaded, match="uses 6 of 10 bytes"):
+    with pytest.raises(OverQuota, match="uses 6 of 10 bytes"):
         await too_large
     await fitting
     assert await content(world, "s") == b"1234567890"
@@ -148,7 +148,7 @@ async def test_quota_holds_for_concurrent_writes_through_several_nodes() -> None
     writes = [quota_service(world).submit(replace(create(path), owner=OWNER)) for path in "abc"]
     writes += [quota_service(world).submit(append("s", b"1234")) for _ in range(4)]
     for write in writes:
-        with contextlib.suppress(Overloaded):
+        with contextlib.suppress(OverQuota):
             await write
     assert world.driver.group.view.usage(OWNER) == OwnerUsage(2, 8)
 
@@ -158,7 +158,7 @@ async def test_repeated_create_is_charged_if_stream_is_deleted_in_flight() -> No
     streams, command = quota_service(world), replace(create("s"), owner=OWNER)
     await streams.submit(command)
     streams.submit(Delete("s"))
-    with pytest.raises(Overloaded, match="storage quota exceeded"):
+    with pytest.raises(OverQuota, match="storage quota exceeded"):
         await streams.submit(replace(command, body=b"more than ten bytes"))
 
 
@@ -190,7 +190,7 @@ async def test_producer_state_counts_toward_quota() -> None:
 
     await produce("a", 0)
     await produce("b", 0)
-    with pytest.raises(Overloaded, match="uses 132 of 133 bytes"):
+    with pytest.raises(OverQuota, match="uses 132 of 133 bytes"):
         await produce("c", 0)
     await produce("a", 1)
     assert (await produce("a", 1)).duplicate, "a retry needs no quota"
@@ -198,14 +198,15 @@ async def test_producer_state_counts_toward_quota() -> None:
     assert world.driver.group.view.usage(OWNER) == OwnerUsage(0, 0)
 
 
-async def test_exceeded_quota_returns_http_429() -> None:
+async def test_exceeded_quota_returns_http_413() -> None:
     server = await start_authenticated_app(QUOTA_POLICY)
     claims = {"sub": "me"}
     text = "\ncontent-type: text/plain\n\n"
     assert (await server.request(f"PUT /v1/stream/a{text}1234567890", "all:*", **claims)).status == 201
     for request in (f"POST /v1/stream/a{text}x", f"PUT /v1/stream/b{text}"):
         response = await server.request(request, "all:*", **claims)
-        assert (response.status, response.header(b"retry-after")) == (429, b"60")
+        assert (response.status, response.header(b"retry-after")) == (413, None)
+        assert b'"code":"quota_exceeded"' in response.body
 
 
 @pytest.mark.loop("asyncio")
@@ -220,8 +221,8 @@ async def test_in_flight_writes_count_toward_quota() -> None:
         responses = await read_responses(call, 50)
         assert sum(response.HasField("create") for response in responses.values()) == 2
         assert usage_of(server) == OwnerUsage(2, 0)
-        retry_delays = {response.error.retry_after_ms for response in responses.values() if response.HasField("error")}
-        assert retry_delays == {60_000}
+        codes = {response.error.code for response in responses.values() if response.HasField("error")}
+        assert codes == {pb.Error.QUOTA_EXCEEDED}
         retries = [pb.WriteRequest(request_id=n, create=create_request(str(n % 2))) for n in range(50, 100)]
         await call.write(pb.WriteRequestBatch(requests=retries))
         assert all(response.HasField("create") for response in (await read_responses(call, 50)).values()), (
@@ -236,7 +237,7 @@ async def test_write_over_quota_is_not_replicated() -> None:
     await streams.submit(replace(create("s"), owner=OWNER, body=b"1234567890"))
     with mock.patch.object(type(group), "propose", side_effect=AssertionError("proposed")):
         for write in (streams.submit(append("s")), streams.submit(replace(create("t"), owner=OWNER))):
-            with pytest.raises(Overloaded, match="uses 10 of 10 bytes"):
+            with pytest.raises(OverQuota, match="uses 10 of 10 bytes"):
                 await write
 
 

@@ -117,7 +117,7 @@ def test_lost_object_is_reported_and_can_be_put_back(
                 obstore.put(store, path, corrupt(content) if loss == "damaged" else content[:10])
         assert read_metric(server, "bucket_lost_blocks_total") == 0
         response = httpx.get(server.stream("cold"))
-        assert (response.status_code, response.json()["error"]["code"]) == (500, "data_loss")
+        assert (response.status_code, response.json()["error"]["code"]) == (424, "data_loss")
         assert read_metric(server, "bucket_lost_blocks_total") == 1
         assert httpx.get(f"{server.ops_url}/readyz").status_code == 200
         for path, content in objects.items():

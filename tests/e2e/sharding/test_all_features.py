@@ -218,7 +218,7 @@ def test_quota_counts_streams_on_all_shards(deployment: Deployment) -> None:
                 http.delete(f"{url}/v1/stream/{extra}").raise_for_status()
             return status
 
-        wait_until(lambda: all(create_extra(url) == 429 for url in deployment.urls), "the quota was not enforced")
+        wait_until(lambda: all(create_extra(url) == 413 for url in deployment.urls), "the quota was not enforced")
         http.delete(f"{deployment.urls[0]}/v1/stream/{owned[0]}").raise_for_status()
         wait_until(lambda: all(create_extra(url) == 201 for url in deployment.urls), "the quota was not freed")
 

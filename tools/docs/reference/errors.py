@@ -2,11 +2,12 @@
 
 It finds the codes by searching the server for calls of the functions that build errors. A code that is not a constant
 fails the generation, unless ``_COMPUTED_CODES`` accounts for it. The SDK's own decoders supply the exception classes.
+``tests/interop/test_error_handling.py`` checks the column on the official clients by running them.
 """
 
 import ast
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from durable_streams_client.transport.http import codec
@@ -16,8 +17,9 @@ from durable_streams_cluster.features.proxy.signed_urls import SignatureStatus
 from durable_streams_cluster.features.subscriptions import routes as subscription_routes
 from durable_streams_cluster.features.yjs.responses import translate_code
 from durable_streams_cluster.http_api import responses
+from durable_streams_cluster.http_api.openapi import streams
 from tools.docs.reference.markdown import code, table
-from tools.docs.reference.source import Module, describe, server_modules
+from tools.docs.reference.source import GenerationError, Module, describe, server_modules
 
 _FUNCTIONS = ("problem", "proxy_error", "_serialize_rejection")
 """The functions that build an error response from a status and a code."""
@@ -39,6 +41,9 @@ _COMPUTED_CODES: Mapping[tuple[str, str], Collection[str]] = {
 _BODY_ENCODERS = ("http_api.responses", "features.subscriptions.schemas", "http_api.openapi.document")
 """The only modules that may build the JSON body of an error, or its schema."""
 
+OFFICIAL_APIS = ("streams", "listener", "yjs")
+"""The APIs whose errors the official clients receive."""
+
 
 class Error(NamedTuple):
     """An error response. ``api`` is ``streams``, ``listener`` or the name of a feature."""
@@ -50,12 +55,38 @@ class Error(NamedTuple):
 
 def blocks() -> dict[str, str]:
     """Return the generated blocks of ``errors.md``, one for each API."""
-    errors = {error for module in server_modules() for error in find_errors(module)}
-    errors |= {_to_yjs(error) for error in errors if error.api == "streams"}
     statuses: defaultdict[str, defaultdict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
-    for error in sorted(errors, key=lambda error: (error.status, error)):
+    for error in sorted(all_errors(), key=lambda error: (error.status, error)):
         statuses[error.api][error.code].append(error.status)
     return {api: _table(api, by_code) for api, by_code in statuses.items()}
+
+
+def all_errors() -> set[Error]:
+    """Return every error that the server can send. Raises GenerationError."""
+    errors = {error for module in server_modules() for error in find_errors(module)}
+    return errors | {_to_yjs(error) for error in errors if error.api == "streams"}
+
+
+def official_reaction(error: Error) -> str:
+    """Return what the official clients do with an error, in the terms that ``errors.md`` explains."""
+    if error.status == 429 or error.status >= 500:
+        return "Retry"
+    if error.code == "producer_fenced":
+        return "Stale epoch"
+    if error.code == "sequence_gap":
+        return "Reorder"
+    return "Fail as a gap" if has_producer_seq(error) else "Fail"
+
+
+def has_producer_seq(error: Error) -> bool:
+    """Return whether the error has ``Producer-Expected-Seq`` if it rejects a producer's append."""
+    (append,) = (operation for operation in streams.describe({}).operations if "stream.append" in operation.routes)
+    return any(
+        header.name == "Producer-Expected-Seq"
+        for declared in append.errors
+        if (declared.status, declared.code) == (error.status, error.code)
+        for header in declared.headers
+    )
 
 
 def find_errors(module: Module) -> Iterator[Error]:
@@ -110,9 +141,29 @@ def _table(api: str, statuses: Mapping[str, list[int]]) -> str:
     for error_code, code_statuses in statuses.items():
         retry, meaning = descriptions[error_code]
         row = [code(error_code), ", ".join(map(str, code_statuses)), retry, meaning]
-        names = {name for status in code_statuses for name in _exception_names(Error(api, error_code, status))}
-        rows.append([*row, ", ".join(map(code, sorted(names)))] if has_sdk else row)
-    return table(["Code", "Status", "Retry", "Meaning", *(["SDK exception"] if has_sdk else [])], rows)
+        errors = [Error(api, error_code, status) for status in code_statuses]
+        if api in OFFICIAL_APIS:
+            row.append(_describe_reactions(errors, retry))
+        if has_sdk:
+            names = {name for error in errors for name in _exception_names(error)}
+            row.append(", ".join(map(code, sorted(names))))
+        rows.append(row)
+    columns = ["Code", "Status", "Retry", "Meaning"]
+    if api in OFFICIAL_APIS:
+        columns.append("Official clients")
+    if has_sdk:
+        columns.append("SDK exception")
+    return table(columns, rows)
+
+
+def _describe_reactions(errors: Sequence[Error], retry: str) -> str:
+    """Return the cell for the errors of one code. Raises GenerationError if the clients would retry in vain."""
+    reactions = {error.status: official_reaction(error) for error in errors}
+    if retry == "No" and "Retry" in reactions.values():
+        raise GenerationError(f"the official clients would retry {errors[0].code} forever; give it a 4xx status")
+    if len(set(reactions.values())) == 1:
+        return reactions[errors[0].status]
+    return "; ".join(f"{status}: {reaction}" for status, reaction in reactions.items())
 
 
 def _exception_names(error: Error) -> set[str]:

@@ -231,6 +231,7 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
     pb.Error.OFFSET_MISMATCH: lambda e: errors.OffsetMismatchError(e.message, e.offset),
     pb.Error.METADATA_VERSION_MISMATCH: lambda e: errors.MetadataVersionMismatchError(e.message),
     pb.Error.STREAM_FULL: lambda e: errors.StreamFullError(e.message, e.max_bytes),
+    pb.Error.QUOTA_EXCEEDED: lambda e: errors.QuotaExceededError(e.message),
     pb.Error.PRODUCER_FENCED: lambda e: errors.ProducerFencedError(e.message, e.epoch),
     pb.Error.LEASE_EXPIRED: lambda e: errors.LeaseExpiredError(e.message, e.offset, closed=e.closed),
     pb.Error.LEASE_NOT_HELD: lambda e: errors.LeaseNotHeldError(e.message),
@@ -240,9 +241,7 @@ _ERRORS: Mapping["pb.Error.Code.ValueType", _ErrorFactory] = {
     pb.Error.SOURCE_DELETED: lambda e: errors.ForkSourceError(e.message, "source_deleted"),
     pb.Error.OFFSET_GONE: lambda e: errors.RetentionGoneError(e.message, e.offset),
     pb.Error.DATA_LOSS: lambda e: errors.DataLossError(e.message),
-    pb.Error.OVERLOADED: lambda e: errors.OverloadedError(
-        e.message, e.retry_after_ms / 1000, is_over_quota=e.over_quota
-    ),
+    pb.Error.OVERLOADED: lambda e: errors.OverloadedError(e.message, e.retry_after_ms / 1000),
     pb.Error.STORAGE_FULL: lambda e: errors.StorageFullError(e.message, e.retry_after_ms / 1000),
     pb.Error.UNAVAILABLE: lambda e: errors.UnavailableError(e.message),
     pb.Error.OUTCOME_UNKNOWN: lambda e: errors.OutcomeUnknownError(e.message),

@@ -23,7 +23,6 @@ import grpc
 
 from durable_streams_client import errors
 from durable_streams_client._internal.retry import (
-    MAX_BACKOFF_S,
     SLOW_ATTEMPT_S,
     Backoff,
     has_time_to_retry,
@@ -371,8 +370,6 @@ class Writer:
                 self._on_unavailable(operation, outcome)
             case errors.StorageFullError():
                 self._complete(operation, outcome)
-            case errors.OverloadedError(is_over_quota=True) if _is_last_attempt(operation, outcome.retry_after_s):
-                self._complete(operation, outcome)  # A timeout would make the exhausted quota look like an outage.
             case errors.OverloadedError():
                 self._last_error = str(outcome)
                 self._schedule_retry(operation, outcome.retry_after_s)
@@ -636,9 +633,3 @@ def current_traceparent() -> str:
         return ""
     span = trace.get_current_span().get_span_context()
     return f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}" if span.trace_flags.sampled else ""
-
-
-def _is_last_attempt(operation: _Operation, retry_after_s: float) -> bool:
-    """Return whether a rejected operation has had no effect, and its retry could miss the deadline."""
-    remaining_s = operation.deadline_s - asyncio.get_running_loop().time()
-    return not operation.maybe_applied and remaining_s <= retry_after_s + MAX_BACKOFF_S

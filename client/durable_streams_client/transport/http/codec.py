@@ -408,6 +408,10 @@ _ERRORS: Mapping[str, Callable[[_ErrorResponse], DurableStreamError]] = {
     "offset_mismatch": lambda e: errors.OffsetMismatchError(e.message, e.text("stream-next-offset")),
     "metadata_version_mismatch": lambda e: errors.MetadataVersionMismatchError(e.message),
     "stream_full": lambda e: errors.StreamFullError(e.message),
+    "quota_exceeded": lambda e: errors.QuotaExceededError(e.message),
+    "QUOTA_EXCEEDED": lambda e: errors.QuotaExceededError(e.message),
+    "forbidden": lambda e: errors.PermissionDeniedError(e.message),
+    "FORBIDDEN": lambda e: errors.PermissionDeniedError(e.message),
     "producer_fenced": lambda e: errors.ProducerFencedError(e.message, e.number("producer-epoch")),
     "lease_expired": lambda e: errors.LeaseExpiredError(
         e.message, e.text("stream-next-offset"), closed=e.text("stream-closed") == "true"
@@ -459,7 +463,7 @@ def decode_error(response: Response, method: str, path: str, request_headers: He
         code, message, field = str(body["code"]), str(body["message"]), str(body.get("field", ""))
     except (ValueError, LookupError, TypeError, RecursionError):
         message = f"the server responded {response.status} to {method} {path}{_quote_body(response)}"
-    if response.status == 401:
+    if response.status == 401 and code not in _ERRORS:  # A producer that lacks a scope also gets 401.
         return errors.AuthenticationError(message)
     known_code = code or _infer_code(response, method, dict(request_headers))
     factory = _ERRORS.get(known_code) or _ERRORS.get(_STATUSES.get(response.status, ""))

@@ -231,5 +231,9 @@ def _decode_error(response: codec.Response) -> errors.DurableStreamError:
         return errors.DurableStreamError(f"the server responded {response.status}; does it support subscriptions?")
     if code == errors.OutcomeUnknownError.code:
         return errors.OutcomeUnknownError(message)
+    if code == errors.QuotaExceededError.code:
+        return errors.QuotaExceededError(message)
+    if code == errors.DataLossError.code:
+        return errors.DataLossError(message)
     default = _STATUS_ERRORS.get(response.status, errors.SubscriptionError)(message)
     return errors.decode_subscription_error(code, message, error.get("current_holder"), default)

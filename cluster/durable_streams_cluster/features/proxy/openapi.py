@@ -60,6 +60,7 @@ _UPSTREAM_ERRORS = (
     *streams.BODY_ERRORS,
     Error(400, "REDIRECT_NOT_ALLOWED"),
     Error(403, "UPSTREAM_NOT_ALLOWED"),
+    streams.QUOTA_EXCEEDED,
     Error(502, "UPSTREAM_ERROR", _UPSTREAM),
     Error(504, "UPSTREAM_TIMEOUT"),
 )
@@ -148,7 +149,7 @@ SECTION = Section(
                 *streams.READ_OPTIONS,
             ],
             responses=streams.describe_page("A page, or events.", [*streams.EXTENDED_READ_HEADERS, *_RECORDING], _BODY),
-            errors=[*_LOOKUP_ERRORS, *_SIGNATURE_ERRORS, streams.NOT_ACCEPTABLE],
+            errors=[*_LOOKUP_ERRORS, *_SIGNATURE_ERRORS, streams.NOT_ACCEPTABLE, streams.DATA_LOSS],
         ),
         Operation(
             name="headRecording",

@@ -215,7 +215,7 @@ async def retry(operation: Callable[[], Awaitable[T]]) -> T:
         try:
             return await operation()
         except ClusterError as error:
-            if isinstance(error, OverQuota) or not (error.retryable or error.maybe_applied):
+            if not (error.retryable or error.maybe_applied):
                 raise
         await asyncio.sleep(wait_s)
         wait_s = min(2 * wait_s, MAX_BACKOFF_S)

@@ -117,7 +117,7 @@ def _errors(*codes: str) -> list[Error]:
 
 
 def _change_errors(*codes: str) -> list[Error]:
-    return [*_errors("SUBSCRIPTION_NOT_FOUND", "CONFLICT", *codes), *streams.WRITE_ERRORS]
+    return [*_errors("SUBSCRIPTION_NOT_FOUND", "CONFLICT", *codes), *streams.WRITE_ERRORS, streams.QUOTA_EXCEEDED]
 
 
 def _describe_ack(name: str, action: str, summary: str) -> Operation:

@@ -31,7 +31,7 @@ _UPDATES = {BINARY: explain(BYTES, "Updates, each with a lib0 length prefix.")}
 _CREATED = (streams.LOCATION, streams.TAIL_OFFSET, *streams.EXPIRY)
 _ECHOED = [Header(name, "Echoed if the request has `Producer-Id`.") for name in ("Producer-Epoch", "Producer-Seq")]
 _NO_AWARENESS = Error(404, "STREAM_NOT_FOUND")
-_STORE_ERRORS = (*streams.BODY_ERRORS, *streams.WRITE_ERRORS, Error(413, "stream_full"))
+_STORE_ERRORS = (*streams.BODY_ERRORS, *streams.WRITE_ERRORS, streams.QUOTA_EXCEEDED, Error(413, "stream_full"))
 
 
 def _routes(method: str) -> list[str]:
@@ -53,7 +53,7 @@ SECTION = Section(
             request=f"PUT {_URL}",
             routes=_routes("put"),
             summary="Create a document or an awareness stream",
-            scopes="`create`",
+            scopes="`create`, or `read` or `append` if it exists",
             parameters=[*_TARGET, *streams.SET_EXPIRY, streams.BODY_CODING],
             body=_UPDATES,
             responses={200: Success("It already exists.", _CREATED), 201: Success("It was created.", _CREATED)},
@@ -64,7 +64,7 @@ SECTION = Section(
             request=f"POST {_URL}",
             routes=_routes("post"),
             summary="Append updates",
-            scopes="`append`, or `read` for an awareness stream",
+            scopes="`append`, or `read` for an awareness stream and for a close without a body, which has no effect",
             parameters=[
                 *_TARGET,
                 Header(
@@ -81,7 +81,7 @@ SECTION = Section(
                 200: Success("A producer's updates were stored.", [streams.NEXT_OFFSET, *_ECHOED]),
                 204: Success("The updates were stored or published.", [streams.NEXT_OFFSET]),
             },
-            errors=_errors(_STORE_ERRORS),
+            errors=_errors([*_STORE_ERRORS, streams.FORBIDDEN_PRODUCER]),
         ),
         Operation(
             name="readDocument",

@@ -19,6 +19,8 @@ _ERROR_CODES: Mapping[int, str] = {
     410: "OFFSET_EXPIRED",
     429: "RATE_LIMITED",
 }
+_PRESERVED_CODES = frozenset({"data_loss", "forbidden", "outcome_unknown", "quota_exceeded"})
+"""The codes that only change to upper case, because their status does not identify them."""
 _REGENERATED_HEADERS = {name for name, _ in COMMON} | {b"content-type", b"cache-control"}
 
 
@@ -43,7 +45,7 @@ def method_not_allowed() -> Response:
 
 def translate_code(status: int, code: str) -> str:
     """Return the code of the Yjs protocol for an error. Codes in upper case already belong to it."""
-    if code in ("outcome_unknown", "data_loss") or code.isupper():
+    if code in _PRESERVED_CODES or code.isupper():
         return code.upper()
     return _ERROR_CODES.get(status, "INTERNAL_ERROR" if status >= 500 else "INVALID_REQUEST")
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.interface import StreamInfo, StreamService
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Overloaded
+from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, Limits
 from durable_streams_cluster.common.work_queue import SIZE_CLASSES, size_class
@@ -132,9 +132,7 @@ class UpdateWriter:
                     unknown = error
                     if command.max_stream_id is None:
                         command = replace(command, max_stream_id=last_stream_id)
-                # An exceeded quota asks for a delay beyond the deadline, so it is reported at once.
-                delay_ms = 1000 * error.retry_after_s if isinstance(error, Overloaded) else 0
-                if not (error.retryable or error.maybe_applied) or self._clock.monotonic_ms() + delay_ms >= deadline_ms:
+                if not (error.retryable or error.maybe_applied) or self._clock.monotonic_ms() >= deadline_ms:
                     raise unknown or error from None
             else:
                 if unknown is not None and not isinstance(outcome, Appended):

@@ -29,10 +29,10 @@ CREDENTIALS = (_TOKEN, QUERY_TOKEN, _CERTIFICATE)
 
 LISTENER_ERRORS = (
     Error(400, "bad_request"),
+    Error(405, "method_not_allowed", [streams.ALLOW]),
     Error(408, "request_timeout"),
     Error(414, "target_too_long"),
     Error(431, "head_too_large"),
-    Error(501, "method_not_supported"),
     streams.UNAVAILABLE,
 )
 """The errors that the listener sends for any route."""

@@ -120,7 +120,10 @@ LOOKUP_ERRORS = (*_PATH_ERRORS, Error(410, "deleted"))
 """The errors of every operation on an existing stream."""
 NOT_ACCEPTABLE = Error(406, "not_acceptable")
 OFFSET_GONE = Error(410, "offset_gone", [FIRST_OFFSET])
-DATA_LOSS = Error(500, "data_loss")
+DATA_LOSS = Error(424, "data_loss")
+QUOTA_EXCEEDED = Error(413, "quota_exceeded")
+FORBIDDEN_PRODUCER = Error(401, "forbidden", [_CHALLENGE])
+"""The error for an append with producer headers whose principal lacks the scope."""
 
 # ------------------------------------------------------------------------------------------------------------- requests
 
@@ -213,7 +216,7 @@ _CREATE = Operation(
     summary="Create or fork a stream",
     description="`Content-Type` becomes the stream's content type; `application/json` makes it a stream of JSON "
     "messages. The body is the initial content.",
-    scopes="`create`; for a fork, also `read` on the source",
+    scopes="`create`, or `read` or `append` if the stream exists; for a fork, also `read` on the source",
     parameters=[
         _PATH,
         *SET_EXPIRY,
@@ -240,6 +243,7 @@ _CREATE = Operation(
         *_PATH_ERRORS,
         *BODY_ERRORS,
         *WRITE_ERRORS,
+        QUOTA_EXCEEDED,
         Error(400, "invalid_json"),
         DATA_LOSS,
         Error(404, "source_not_found"),
@@ -284,7 +288,9 @@ _APPEND = Operation(
         *LOOKUP_ERRORS,
         *BODY_ERRORS,
         *WRITE_ERRORS,
+        QUOTA_EXCEEDED,
         Error(400, "invalid_json"),
+        FORBIDDEN_PRODUCER,
         Error(403, "producer_fenced", [_EPOCH]),
         Error(409, "content_type_mismatch", _SEQS),
         Error(409, "lease_expired", [CLOSED, TAIL_OFFSET, *_SEQS]),
@@ -368,6 +374,7 @@ _UPDATE = Operation(
         *LOOKUP_ERRORS,
         *BODY_ERRORS,
         *WRITE_ERRORS,
+        QUOTA_EXCEEDED,
         Error(400, "invalid_json"),
         Error(403, "producer_fenced", [_EPOCH]),
         Error(409, "content_type_mismatch"),

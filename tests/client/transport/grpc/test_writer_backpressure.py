@@ -33,7 +33,7 @@ async def test_resends_after_retry_delay() -> None:
 
 
 async def test_long_retry_delay_does_not_block_delete() -> None:
-    """Regression: once an owner exceeded its quota, its client sent nothing for a minute, not even deletes."""
+    """Regression: a client that had to delay one write sent nothing else meanwhile, not even deletes."""
     async with fake_cluster() as cluster:
         rejected = cluster.send(b"1")
         await settle()

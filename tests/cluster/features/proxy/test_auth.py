@@ -85,7 +85,7 @@ async def test_exhausted_quota_rejects_request_before_it_is_sent(limits: str, re
     url = await proxy.create_response()
     await asyncio.sleep(1)
     rejected = await proxy.request(request_)
-    assert (rejected.status, rejected.header(b"retry-after")) == (429, b"60"), format_response(rejected)
+    assert (rejected.status, rejected.header(b"retry-after")) == (413, None), format_response(rejected)
     assert len(proxy.upstream.requests) == 1
 
     await proxy.request(f"DELETE {url}&secret={SECRET}")

@@ -111,7 +111,7 @@ async def test_principals_have_separate_names() -> None:
 
 async def test_replay_needs_no_quota() -> None:
     proxy = make_process_with_quota(await start_node(), FakeResponse().end(), limits="streams = 3")
-    assert [(await proxy.request(request)).status for request in (NAMED, f"{NAMED}2", NAMED)] == [201, 429, 201]
+    assert [(await proxy.request(request)).status for request in (NAMED, f"{NAMED}2", NAMED)] == [201, 413, 201]
 
 
 async def test_waiting_requests_count_against_limit() -> None:

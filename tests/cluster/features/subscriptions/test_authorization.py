@@ -248,24 +248,24 @@ async def test_unclaimed_pull_wake_cannot_be_acknowledged() -> None:
 async def test_storage_quota_rejects_growth_but_not_progress() -> None:
     async with secure_node("stored-bytes = 1000") as node:
         paths = [f"a/{number:0500}" for number in range(10)]
-        assert (await node.send("ada", "PUT", body=pull_spec(streams=paths)))[0] == 429
+        assert (await node.send("ada", "PUT", body=pull_spec(streams=paths)))[0] == 413
         await node.index.catch_up("sub")
         assert not node.index.by_name, "a rejected create leaves no log behind"
         await node.write("a/1")
         assert (await node.send("ada", "PUT", body=pull_spec()))[0] == 201
-        assert (await node.send("ada", "POST", "sub/streams", {"streams": paths}))[0] == 429
+        assert (await node.send("ada", "POST", "sub/streams", {"streams": paths}))[0] == 413
         for message in range(10):
             await node.write("a/1", message)
             assert (await node.ack((await node.claim_as("ada"))[1]))[0] == 200
         await node.write("a/2", 1)
         _, grant = await node.claim_as("ada")
         body = {**grant, "acks": [{"stream": "a/2", "offset": await node.tail("a/2")}]}
-        assert (await node.send(grant["token"], "POST", "sub/ack", body))[0] == 429, "a new cursor needs storage"
+        assert (await node.send(grant["token"], "POST", "sub/ack", body))[0] == 413, "a new cursor needs storage"
 
 
 async def test_subscriptions_count_against_the_stream_quota() -> None:
     async with secure_node("streams = 1") as node:
-        assert [(await node.send("ada", "PUT", name, webhook_spec()))[0] for name in ("one", "two")] == [201, 429]
+        assert [(await node.send("ada", "PUT", name, webhook_spec()))[0] for name in ("one", "two")] == [201, 413]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,14 @@ from typing import Any
 
 import pytest
 
-from durable_streams_cluster.common.errors import ClusterError, Forbidden, OutcomeUnknown, Overloaded, Unavailable
+from durable_streams_cluster.common.errors import (
+    ClusterError,
+    Forbidden,
+    OutcomeUnknown,
+    Overloaded,
+    OverQuota,
+    Unavailable,
+)
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.features.yjs.paths import Document
 from durable_streams_cluster.features.yjs.writer import RETRY_TIMEOUT_S, UpdateWriter
@@ -66,7 +73,7 @@ async def test_retries_transient_errors(error: ClusterError) -> None:
     [
         (Unavailable("no leader"), RETRY_TIMEOUT_S, RETRY_TIMEOUT_S + 1),
         (Forbidden("permission denied", "append"), 0, 0),
-        (Overloaded("quota exceeded", 60), 0, 0),
+        (OverQuota("quota exceeded"), 0, 0),
     ],
 )
 async def test_gives_up_on_timeout_or_permanent_error(error: ClusterError, min_s: float, max_s: float) -> None:
