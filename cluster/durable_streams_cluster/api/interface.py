@@ -14,10 +14,18 @@ import msgspec
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
-from durable_streams_cluster.streams.commands import WriteCommand
+from durable_streams_cluster.streams.commands import Create, WriteCommand
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, is_json, media_type
 from durable_streams_cluster.streams.offsets import Offset
-from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted, StreamClosed, TypeMismatch
+from durable_streams_cluster.streams.outcomes import (
+    ConfigMismatch,
+    Created,
+    NotFound,
+    SoftDeleted,
+    StreamClosed,
+    TypeMismatch,
+)
+from durable_streams_cluster.streams.repeated_create import StreamConfig
 from durable_streams_cluster.streams.view import Record
 
 
@@ -198,6 +206,8 @@ class StreamInfo(msgspec.Struct, frozen=True):
     """The duration of the stream lease, while the stream has one."""
     lease_expired: bool = False
     """Whether the stream was closed by the expiry of its stream lease."""
+    config: StreamConfig | None = None
+    """The configuration that a repeated create must match. It is None only in a listing."""
 
     @property
     def is_json(self) -> bool:
@@ -340,6 +350,27 @@ async def resolve_fork_content_type(streams: "StreamService", path: str, source:
         if isinstance(info, StreamInfo):
             return info.content_type
     return DEFAULT_CONTENT_TYPE
+
+
+async def confirm_existing(streams: "StreamService", command: Create) -> Created | ConfigMismatch | None:
+    """Return the outcome that a create command has on an existing stream, or None if there is no stream.
+
+    The command is not submitted, so it cannot create a stream even if a delete is in flight. The TTL is not renewed.
+    """
+    info = await streams.head(command.path)
+    if not isinstance(info, StreamInfo):
+        return None
+    assert info.config is not None
+    if (mismatch := info.config.find_mismatch(command)) is not None:
+        return mismatch
+    return Created(
+        existed=True,
+        content_type=info.content_type,
+        next_offset=info.next_offset,
+        closed=info.closed,
+        ttl_s=info.ttl_s,
+        expires_at_ms=info.expires_at_ms,
+    )
 
 
 async def check_json_append(

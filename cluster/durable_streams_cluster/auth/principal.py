@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from typing import NoReturn
 
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
 from durable_streams_cluster.auth.rate_limit import RateLimiter
@@ -102,7 +103,19 @@ class Principal:
             Unauthenticated: The principal lacks the scope and is anonymous.
         """
         if not self.scopes.allows(operation, path):
-            self._deny(f"{operation}:{encode_path(path) or WILDCARD}")
+            self.deny(operation, path)
+
+    def deny(self, operation: Operation, path: str) -> NoReturn:
+        """Raise the error of ``check`` for a missing scope."""
+        self._deny(f"{operation}:{encode_path(path) or WILDCARD}")
+
+    def check_repeated_create(self, path: str) -> None:
+        """Authorize a create request that may only confirm an existing stream. Raises like ``check``.
+
+        The official clients send one before they read or append. Either scope already reveals that the stream exists.
+        """
+        if not (self.scopes.allows("read", path) or self.scopes.allows("append", path)):
+            self.check("create", path)
 
     def check_list(self, prefix: str) -> None:
         """Authorize listing the streams whose paths start with ``prefix``. Raises like ``check``."""
@@ -136,7 +149,7 @@ class Principal:
         if not self.scopes.may_proxy:
             self._deny(PROXY)
 
-    def _deny(self, required_scope: str) -> None:
+    def _deny(self, required_scope: str) -> NoReturn:
         required_scope = truncate(required_scope, MAX_QUOTED_SCOPE_CHARS)
         if self.is_anonymous:
             raise Unauthenticated(

@@ -47,7 +47,6 @@ SmallWrite = pb.DeleteRequest | pb.TrimRequest | pb.ReplaceMetadataRequest | pb.
 WriteOperation = pb.CreateRequest | pb.AppendRequest | SmallWrite
 
 REQUIRED_SCOPES: Mapping[type, Operation] = {
-    pb.CreateRequest: "create",
     pb.AppendRequest: "append",
     pb.DeleteRequest: "delete",
     pb.TrimRequest: "delete",

@@ -14,6 +14,7 @@ from durable_streams_cluster.api.interface import (
     Page,
     StreamInfo,
     check_json_append,
+    confirm_existing,
     resolve_fork_content_type,
 )
 from durable_streams_cluster.api.prefix_watch import PrefixWatch, create_known_streams_limit
@@ -41,6 +42,7 @@ from durable_streams_cluster.routing.router import Router
 from durable_streams_cluster.routing.shard_service import ShardService
 from durable_streams_cluster.service import prefixes
 from durable_streams_cluster.streams.commands import Append, Create, Fork, WriteCommand
+from durable_streams_cluster.streams.outcomes import ConfigMismatch, Created
 from durable_streams_cluster.streams.user_metadata import parse_compaction_request
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_proto.topology import deployment_of, pinned_id_of
@@ -184,9 +186,13 @@ class StreamsHandlers:
             if request.forks_of:
                 principal.check_list(request.forks_of)
             return
-        principal.check(codec.REQUIRED_SCOPES[type(request)], self._validate_path(request.path))
-        if type(request) is pb.CreateRequest and (fork := codec.decode_fork(request, self._limits)) is not None:
-            principal.check("read", fork.source)
+        path = self._validate_path(request.path)
+        if type(request) is pb.CreateRequest:
+            principal.check_repeated_create(path)  # ``decode`` returns a command only if the principal has ``create``.
+            if (fork := codec.decode_fork(request, self._limits)) is not None:
+                principal.check("read", fork.source)
+            return
+        principal.check(codec.REQUIRED_SCOPES[type(request)], path)
         if type(request) is pb.ReplaceMetadataRequest and parse_compaction_request(request.metadata) is not None:
             principal.check("delete", request.path)  # Compaction discards history, as a trim does.
 
@@ -201,8 +207,9 @@ class StreamsHandlers:
     ) -> codec.EncodedOutcome:
         """Execute a write. A rejection is raised as ``RpcFailure``, never returned."""
         decoded = await self.decode(principal, request)
-        command = await decoded() if callable(decoded) else decoded
-        response = codec.encode_outcome(await self.submit(command, traceparent))
+        resolved = await decoded() if callable(decoded) else decoded
+        outcome = resolved if isinstance(resolved, Created) else await self.submit(resolved, traceparent)
+        response = codec.encode_outcome(outcome)
         if isinstance(response, pb.Error):
             raise RpcFailure(response)
         return response
@@ -338,6 +345,8 @@ class StreamsHandlers:
                     if error.code != INVALID_JSON:
                         raise
                     return partial(self._reject_invalid_json, path, error)
+            case pb.CreateRequest() if not principal.scopes.allows("create", path):
+                return partial(self._confirm_existing, principal, request)
             case pb.CreateRequest():
                 fork, owner = codec.decode_fork(request, limits), principal.owner()
                 if fork is not None and (request.body or request.lease.final_message):
@@ -356,6 +365,17 @@ class StreamsHandlers:
     async def _decode_fork_with_data(self, request: pb.CreateRequest, fork: Fork, owner: str | None) -> Create:
         source_type = await resolve_fork_content_type(self._joined.streams, request.path, fork.source)
         return await self._decode_create(request, fork, source_type, owner)
+
+    async def _confirm_existing(self, principal: Principal, request: pb.CreateRequest) -> Created:
+        """Serve a principal that may not create the stream. An existing stream ignores the body."""
+        request.ClearField("body")
+        command = codec.decode_create(request, codec.decode_fork(request, self._limits), None, None, self._limits)
+        outcome = await confirm_existing(self._joined.streams, command)
+        if outcome is None:
+            principal.deny("create", request.path)
+        if isinstance(outcome, ConfigMismatch):
+            raise RpcFailure(encode_rejection(outcome))
+        return outcome
 
     async def _reject_invalid_json(self, path: str, error: BadRequest) -> NoReturn:
         """Raise ``error``, or one that has priority over it: missing, closed or non-JSON stream (PROTOCOL 5.2)."""

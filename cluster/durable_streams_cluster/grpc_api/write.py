@@ -19,7 +19,7 @@ from durable_streams_cluster.grpc_api.fields import MAX_FIELD_LENGTH, PARSED_REQ
 from durable_streams_cluster.grpc_api.sender import ResponseSender
 from durable_streams_cluster.grpc_api.write_order import WriteOrder
 from durable_streams_cluster.streams.commands import WriteCommand
-from durable_streams_cluster.streams.outcomes import Appended, Outcome
+from durable_streams_cluster.streams.outcomes import Appended, Created, Outcome
 from durable_streams_cluster.telemetry.metrics import LatencySampler, Metrics
 from durable_streams_proto.v1 import streams_pb2 as pb
 
@@ -43,8 +43,11 @@ QUEUED_RESPONSE_BYTES = 512
 YIELD_INTERVAL = 100
 """Number of requests that are submitted before yielding to the event loop."""
 
-Lookup = Callable[[], Awaitable[WriteCommand]]
-"""The rest of a request's decoding. It needs a stream's metadata, so it waits for seconds if that shard is down."""
+Lookup = Callable[[], Awaitable[WriteCommand | Created]]
+"""The rest of a request's decoding. It needs a stream's metadata, so it waits for seconds if that shard is down.
+
+It returns the command to submit, or the outcome of a create request that only confirms an existing stream.
+"""
 
 
 class CommandHandler(Protocol):
@@ -235,7 +238,10 @@ class WriteCall:
             try:
                 if outage is None:
                     decoded = await command() if callable(command) else command
-                    self._handler.submit(decoded, traceparent).add_done_callback(future.set_result)
+                    if isinstance(decoded, Created):
+                        future.set_result(decoded)
+                    else:
+                        self._handler.submit(decoded, traceparent).add_done_callback(future.set_result)
                 else:  # Otherwise each write to the path would wait for the shard in turn.
                     future.set_result(outage)
             except (BadRequest, ClusterError, RpcFailure) as error:

@@ -15,6 +15,7 @@ from durable_streams_cluster.api.interface import (
     StreamInfo,
     StreamService,
     check_json_append,
+    confirm_existing,
     resolve_fork_content_type,
 )
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
@@ -57,7 +58,7 @@ from durable_streams_cluster.http_api.requests import ReadMode, ReadRequest
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import user_metadata
 from durable_streams_cluster.streams.commands import Delete, Fork
-from durable_streams_cluster.streams.outcomes import ConfigMismatch, Created
+from durable_streams_cluster.streams.outcomes import ConfigMismatch, Created, Outcome
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 METHODS = b"GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
@@ -168,7 +169,7 @@ class HttpApp:
             routes={
                 "stream.append": self._update_route("append", self._append, *TAIL_CONDITIONS.headers),
                 "stream.read": Route(_require("read"), self._read, is_multiplexable=True),
-                "stream.create": Route(self._authorize_create, self._create, conditions=Conditions(["If-None-Match"])),
+                "stream.create": self._create_route(),
                 "stream.head": Route(_require("read"), self._head),
                 "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
                 "stream.renew_lease": self._update_route("append", self._renew_lease),
@@ -271,8 +272,8 @@ class HttpApp:
         is_heartbeat = name == "stream.renew_lease" and requests.is_heartbeat(request.headers)
         if charge:
             self.auth.charge(principal, requests=charge, is_heartbeat=is_heartbeat)
+        route = route.select(request, target, principal)
         authorize = partial(route.authorize, request, target)
-        authorize(principal)
         if route.conditions is not None:
             route.conditions.check(request.method, request.query, request.headers)
         current_principal.set(principal.owner())
@@ -374,8 +375,20 @@ class HttpApp:
             return responses.from_append_error(error, command)
         return self._fast_path.complete_append(outcome, command, headers, len(body))
 
+    def _create_route(self) -> Route[str]:
+        conditions = Conditions(["If-None-Match"])
+        fallback = Route(self._authorize_repeated_create, self._confirm_existing, conditions=conditions)
+        return Route(self._authorize_create, self._create, conditions=conditions, fallback=fallback)
+
     def _authorize_create(self, request: Request, path: str, principal: Principal) -> None:
         principal.check("create", path)
+        self._authorize_fork_source(request, principal)
+
+    def _authorize_repeated_create(self, request: Request, path: str, principal: Principal) -> None:
+        principal.check_repeated_create(path)
+        self._authorize_fork_source(request, principal)
+
+    def _authorize_fork_source(self, request: Request, principal: Principal) -> None:
         fork = self._decode_fork(request)
         if fork is not None:
             principal.check("read", fork.source)
@@ -395,11 +408,16 @@ class HttpApp:
         command = await self._decode(requests.decode_create, principal, body, *args)
         final_message = command.lease.final_message if command.lease is not None else b""
         self.auth.charge(principal, append_bytes=len(command.user_metadata or "") + len(final_message))
-        outcome = await self._streams.submit(command)
-        has_existed = isinstance(outcome, ConfigMismatch) or (isinstance(outcome, Created) and outcome.existed)
-        if has_existed and b"if-none-match" in headers:
-            return responses.stream_exists()  # Creating an existing stream has changed nothing.
-        return responses.from_outcome(outcome, request.origin + request.path)
+        return _respond_to_create(request, await self._streams.submit(command))
+
+    async def _confirm_existing(self, request: Request, path: str, principal: Principal) -> Response:
+        """Serve the PUT of a principal that may not create the stream. An existing stream ignores the body."""
+        fork = self._decode_fork(request)
+        command = requests.decode_create(path, request.headers, b"", fork, None, None, self._limits)
+        outcome = await confirm_existing(self._streams, command)
+        if outcome is None:
+            principal.deny("create", path)
+        return _respond_to_create(request, outcome)
 
     async def _replace_metadata(self, request: Request, path: str, principal: Principal) -> Response:
         command = requests.decode_replace_metadata(path, request.headers)
@@ -555,6 +573,13 @@ def _extend_timeout(timeout: asyncio.Timeout, received_bytes: int, max_left_s: f
     assert deadline_s is not None
     latest_s = asyncio.get_running_loop().time() + max_left_s
     timeout.reschedule(min(deadline_s + transfer_time_s(received_bytes), latest_s))
+
+
+def _respond_to_create(request: Request, outcome: Outcome) -> Response:
+    has_existed = isinstance(outcome, ConfigMismatch) or (isinstance(outcome, Created) and outcome.existed)
+    if has_existed and b"if-none-match" in request.headers:
+        return responses.stream_exists()  # Creating an existing stream has changed nothing.
+    return responses.from_outcome(outcome, request.origin + request.path)
 
 
 def _require(operation: Operation) -> Callable[[Request, str, Principal], None]:

@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.asgi import Receive, Send
+from durable_streams_cluster.common.errors import Forbidden, Unauthenticated
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
 from durable_streams_cluster.http_api.conditions import NO_CONDITIONS, Conditions
@@ -77,6 +78,8 @@ class Route(Generic[T]):
             allows all of them, for a route that forwards the request to another server.
         is_multiplexable: Whether a multiplexed read may use the route. Its handler must serve ``live=sse`` with
             ``LiveReads``.
+        fallback: The route that serves a principal that ``authorize`` denies. Its handler must change nothing. A
+            request never moves to it later, so a principal that loses its scope cannot finish a write.
     """
 
     authorize: Callable[[Request, T, Principal], None]
@@ -84,6 +87,17 @@ class Route(Generic[T]):
     authenticate: Callable[[Request, T], Awaitable[Principal]] | None = None
     conditions: Conditions | None = NO_CONDITIONS
     is_multiplexable: bool = False
+    fallback: "Route[T] | None" = None
+
+    def select(self, request: Request, target: T, principal: Principal) -> "Route[T]":
+        """Authorize a request, and return the route that serves it: this one or its fallback."""
+        try:
+            self.authorize(request, target, principal)
+        except (Forbidden, Unauthenticated):
+            if self.fallback is None:
+                raise
+            return self.fallback.select(request, target, principal)
+        return self
 
 
 @dataclass(frozen=True, kw_only=True)

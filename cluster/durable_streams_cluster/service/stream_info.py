@@ -1,12 +1,12 @@
 """The descriptions of a stream that HEAD requests and listings return."""
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from durable_streams_cluster.api.interface import ListedStream, StreamInfo, format_stream_id
-from durable_streams_cluster.streams.leases import find_lease
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.read import readable_bytes
-from durable_streams_cluster.streams.view import StreamView, current_user_metadata
+from durable_streams_cluster.streams.repeated_create import read_config
+from durable_streams_cluster.streams.view import StreamView
 
 ROW_OVERHEAD_BYTES = 400
 """The encoded size of a listed stream's field names, offsets, times and numbers."""
@@ -14,8 +14,7 @@ ROW_OVERHEAD_BYTES = 400
 
 def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> StreamInfo:
     """Return the result of a HEAD request. May raise ``StorageError``."""
-    user_metadata = current_user_metadata(view, ref, meta)
-    lease = find_lease(meta, None)
+    config = read_config(view, ref, meta)
     return StreamInfo(
         path=meta.path,
         stream_id=format_stream_id(ref.slot, ref.id, meta.created_at),
@@ -25,18 +24,20 @@ def describe_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> Strea
         closed=meta.closed,
         ttl_s=meta.ttl_s,
         expires_at_ms=meta.expires_at_ms,
-        user_metadata=user_metadata.json,
-        metadata_version=user_metadata.version(ref),
-        lease_duration_ms=lease.duration_ms if lease is not None else None,
+        user_metadata=config.user_metadata.json,
+        metadata_version=config.user_metadata.version(ref),
+        lease_duration_ms=config.lease_duration_ms,
         lease_expired=meta.lease_expired,
+        config=config,
     )
 
 
 def describe_listed_stream(view: StreamView, ref: StreamRef, meta: StreamMeta) -> ListedStream:
     """Return a stream's row in a listing. May raise ``StorageError``."""
     group = view.group_state()
+    info = replace(describe_stream(view, ref, meta), config=None)
     return ListedStream(
-        **asdict(describe_stream(view, ref, meta)),
+        **asdict(info),
         created_at_ms=meta.created_wall_ms,
         last_append_at_ms=None if meta.awaits_first_append else meta.appended_wall_ms,
         size_bytes=readable_bytes(view, ref, meta),

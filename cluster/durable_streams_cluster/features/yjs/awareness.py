@@ -18,7 +18,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
 from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.features.yjs.paths import BINARY, DEFAULT_AWARENESS, Document, check_awareness_name
-from durable_streams_cluster.features.yjs.requests import require
+from durable_streams_cluster.features.yjs.requests import authorize_repeated_create, require
 from durable_streams_cluster.features.yjs.responses import METHODS, to_read_query
 from durable_streams_cluster.features.yjs.rooms import Rooms
 from durable_streams_cluster.http_api import caching, pages, requests, responses
@@ -67,6 +67,7 @@ class AwarenessHandler:
                 self._serve,
                 conditions=conditions,
                 is_multiplexable=method == "GET",
+                fallback=Route(authorize_repeated_create, self._serve) if method == "PUT" else None,
             )
             for method in METHODS
         }
@@ -144,6 +145,7 @@ class AwarenessHandler:
         self, document: Document, marker_path: str, room: str, location: bytes, principal: Principal
     ) -> Response:
         if not await self._exists(marker_path, room):
+            principal.check("create", document.scope_path)  # The fallback route has not checked it.
             command = Create(marker_path, BINARY, None, None, False, b"", None, owner=principal.owner())
             outcome = await self._streams.submit(command)
             try:

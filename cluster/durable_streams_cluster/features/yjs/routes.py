@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
+from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService, confirm_existing
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
@@ -18,9 +18,9 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.features.yjs import paths
 from durable_streams_cluster.features.yjs.awareness import AwarenessHandler
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
-from durable_streams_cluster.features.yjs.requests import require
+from durable_streams_cluster.features.yjs.requests import authorize_repeated_create, require
 from durable_streams_cluster.features.yjs.responses import METHODS, method_not_allowed, to_read_query, translate_error
-from durable_streams_cluster.features.yjs.writer import UpdateWriter
+from durable_streams_cluster.features.yjs.writer import UpdateWriter, is_close
 from durable_streams_cluster.http_api import caching, codings, requests, responses
 from durable_streams_cluster.http_api.conditions import Conditions
 from durable_streams_cluster.http_api.extensions import (
@@ -30,7 +30,7 @@ from durable_streams_cluster.http_api.extensions import (
     RequestRejected,
     Route,
 )
-from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.headers import COMMON, Headers
 from durable_streams_cluster.http_api.responses import Response
 from durable_streams_cluster.streams import offsets
 from durable_streams_cluster.streams.commands import Delete
@@ -69,8 +69,15 @@ class YjsApi:
         routes = {
             "yjs.document.get": Route(require("read"), self._read, is_multiplexable=True),
             "yjs.document.head": Route(require("read"), self._head),
-            "yjs.document.post": Route(require("append"), self._append, conditions=Conditions(["Max-Stream-Id"])),
-            "yjs.document.put": Route(require("create"), self._create),
+            "yjs.document.post": Route(
+                require("append"),
+                self._append,
+                conditions=Conditions(["Max-Stream-Id"]),
+                fallback=Route(_authorize_disconnect, self._disconnect),
+            ),
+            "yjs.document.put": Route(
+                require("create"), self._create, fallback=Route(authorize_repeated_create, self._confirm_existing)
+            ),
             "yjs.document.delete": Route(require("delete"), self._delete),
             **self._awareness.routes(),
         }
@@ -82,22 +89,25 @@ class YjsApi:
     async def _append(self, request: Request, document: Document, principal: Principal) -> Response:
         return await self._writer.append(document, request.headers, await self._host.read_body(request, principal))
 
+    async def _disconnect(self, _request: Request, document: Document, _principal: Principal) -> Response:
+        return await self._writer.ignore_close(document)
+
     async def _create(self, request: Request, document: Document, principal: Principal) -> Response:
         """Create a document, which implicitly has the awareness stream ``default`` (YJS-PROTOCOL 5.1)."""
-        if request.headers.get(b"content-type", BINARY.encode()) != BINARY.encode():
-            raise BadRequest("Content-Type", f"must be {BINARY}")
+        headers = _to_create_headers(request.headers)
         body = await self._host.read_body(request, principal)
         await self._writer.validate_initial_body(body)
-        create_headers = {
-            name: value
-            for name, value in request.headers.items()
-            if not name.startswith((b"stream-closed", b"stream-lease"))
-        }
-        create_headers[b"content-type"] = BINARY.encode()
-        command = requests.decode_create(
-            document.log_path, create_headers, body, None, None, principal.owner(), self._limits
-        )
+        command = requests.decode_create(document.log_path, headers, body, None, None, principal.owner(), self._limits)
         return responses.from_outcome(await self._streams.submit(command), request.origin + request.path)
+
+    async def _confirm_existing(self, request: Request, document: Document, principal: Principal) -> Response:
+        """Serve the PUT of a principal that may not create the document. An existing document ignores the body."""
+        headers = _to_create_headers(request.headers)
+        command = requests.decode_create(document.log_path, headers, b"", None, None, None, self._limits)
+        outcome = await confirm_existing(self._streams, command)
+        if outcome is None:
+            principal.deny("create", document.scope_path)
+        return responses.from_outcome(outcome, request.origin + request.path)
 
     async def _delete(self, _request: Request, document: Document, _principal: Principal) -> Response:
         """Delete a document and then its awareness markers. A retry gets 404, but deletes the remaining markers."""
@@ -161,6 +171,21 @@ def _resolve(request: Request) -> tuple[str, Document]:
         raise RequestRejected(method_not_allowed())
     kind = "awareness" if "awareness" in request.parse_query() else "document"
     return f"yjs.{kind}.{request.method.lower()}", document
+
+
+def _authorize_disconnect(request: Request, document: Document, principal: Principal) -> None:
+    """Let a viewer send the close with which the browser client disconnects. Any other POST needs ``append``."""
+    is_disconnect = is_close(request.headers) and not requests.has_body(request.headers)
+    if not (is_disconnect and principal.scopes.allows("read", document.scope_path)):
+        principal.check("append", document.scope_path)
+
+
+def _to_create_headers(headers: Headers) -> Headers:
+    """Return the headers of a PUT that apply to the document's stream. Raises BadRequest for another content type."""
+    if headers.get(b"content-type", BINARY.encode()) != BINARY.encode():
+        raise BadRequest("Content-Type", f"must be {BINARY}")
+    kept = {name: value for name, value in headers.items() if not name.startswith((b"stream-closed", b"stream-lease"))}
+    return {**kept, b"content-type": BINARY.encode()}
 
 
 def _extract_snapshot(first_page: Page) -> bytes | None:

@@ -40,6 +40,11 @@ RETRY_TIMEOUT_S = 35.0
 RETRY_DELAY_S = 0.25
 
 
+def is_close(headers: Headers) -> bool:
+    """Return whether a POST asks to close the document's stream."""
+    return headers.get(b"stream-closed", b"").lower() == b"true"
+
+
 class UpdateWriter:
     """Writer that validates updates and appends them to the streams of their documents."""
 
@@ -69,9 +74,8 @@ class UpdateWriter:
             BadRequest: The body is empty or invalid, or ``Max-Stream-Id`` is malformed.
             ClusterError: The updates could not be validated or stored.
         """
-        if not body and headers.get(b"stream-closed", b"").lower() == b"true":
-            info = await self._streams.head(document.log_path)
-            return Response(204, [*COMMON]) if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
+        if not body and is_close(headers):
+            return await self.ignore_close(document)
         max_stream_id = integer(headers, b"max-stream-id", "Max-Stream-Id")
         command = Append(document.log_path, BINARY, body, False, None, None, max_stream_id=max_stream_id)
         with self._reserve(len(body)):
@@ -93,6 +97,11 @@ class UpdateWriter:
             echoed = (b"producer-epoch", b"producer-seq")
             response.headers += [(name, headers[name]) for name in echoed if name in headers]
         return response
+
+    async def ignore_close(self, document: Document) -> Response:
+        """Acknowledge a close without a body, and leave the document open."""
+        info = await self._streams.head(document.log_path)
+        return Response(204, [*COMMON]) if isinstance(info, StreamInfo) else responses.from_read_rejection(info)
 
     async def validate_initial_body(self, body: bytes) -> None:
         """Validate the initial content of a document, which may be empty.

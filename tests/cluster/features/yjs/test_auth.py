@@ -31,7 +31,7 @@ class AuthenticatedYjsApp(AuthenticatedApp):
 @pytest.mark.parametrize(
     ("request_text", "operation"),
     [
-        (f"PUT {DOC}", "create"),
+        (f"PUT {DOC}2", "create"),
         (f"GET {DOC}?offset=-1", "read"),
         (f"GET {DOC}?offset=snapshot", "read"),
         (f"HEAD {DOC}", "read"),
@@ -52,7 +52,7 @@ async def test_operation_requires_its_scope(request_text: str, operation: str) -
     for scope in (f"{operation}:yjs/other/", f"{operation}:plan", f"{other_operations}:yjs/notes/"):
         response = await gateway.request(request_text, scope)
         assert response.status == 403, (scope, asgi.format_response(response))
-    response = await gateway.request(request_text, f"{operation}:yjs/notes/plan")
+    response = await gateway.request(request_text, f"{operation}:yjs/notes/plan {operation}:yjs/notes/plan2")
     assert response.status is not None
     assert response.status < 400, asgi.format_response(response)
 
