@@ -21,8 +21,8 @@ from durable_streams_cluster.common.limits import MAX_LISTING_BYTES
 from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.routing.listing import merge_listings
+from durable_streams_cluster.routing.shard_client import QUEUE_TIMEOUT_S
 from durable_streams_cluster.routing.shard_service import ShardService
-from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted

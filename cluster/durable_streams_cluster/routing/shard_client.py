@@ -54,13 +54,15 @@ from durable_streams_cluster.routing.messages import (
 )
 from durable_streams_cluster.routing.read_coalescer import ReadCoalescer, ReadKey
 from durable_streams_cluster.routing.tailer import TailerPool
-from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S, WriteQueue
+from durable_streams_cluster.routing.write_queue import WriteQueue
 from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.streams.commands import CloseSession, WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metrics
 
+QUEUE_TIMEOUT_S = 5.0
+"""Time for which a read or a call waits for a usable link before it fails with a retryable error."""
 TAIL_CACHE_BUDGET_DIVISOR = 8
 """The tail caches of a process may use 1/N of the memory budget, where N is this number."""
 
@@ -118,6 +120,7 @@ class ShardClient:
             close_session=self.close_session,
             on_queued=self.start,
         )
+        self._write_timeout_s = limits.proposal_timeout_s
         self._writes.traceparent = traceparent
         self._write_shares = WriteShares(limits, self._writes.submit)
         self.on_write_result = self._writes.on_result
@@ -193,7 +196,8 @@ class ShardClient:
 
     async def read_last_stream_id(self, path: str) -> int:
         """Return the highest stream ID of the shard of ``path``, with a linearizable read."""
-        stream_id: int = await self._query(lambda new: ReadLastStreamId(new, path), _now_s())
+        self.routed_reads += 1
+        stream_id: int = await self._request(lambda new: ReadLastStreamId(new, path), self._write_deadline_s())
         return stream_id
 
     def submit(self, command: WriteCommand) -> WriteFuture:
@@ -202,8 +206,12 @@ class ShardClient:
 
     async def close_session(self, command: CloseSession) -> Session | None:
         """Close the session of this client, or of a gateway that writes through it."""
-        session: Session | None = await self._request(lambda new: ResolveWrites(new, command), _now_s())
+        session: Session | None = await self._request(lambda new: ResolveWrites(new, command), self._write_deadline_s())
         return session
+
+    def _write_deadline_s(self) -> float:
+        """Return the time until which a request on behalf of a write waits for a link."""
+        return _now_s() + self._write_timeout_s
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
@@ -263,12 +271,12 @@ class ShardClient:
     async def _query(self, build: Callable[[int], Request], arrived_s: float) -> Any:
         """Count a request that has no effect, and return its result."""
         self.routed_reads += 1
-        return await self._request(build, arrived_s)
+        return await self._request(build, arrived_s + QUEUE_TIMEOUT_S)
 
-    async def _request(self, build: Callable[[int], Request], arrived_s: float) -> Any:
+    async def _request(self, build: Callable[[int], Request], deadline_s: float) -> Any:
         """Return the result of an idempotent request, repeating it whenever the link changes."""
         while True:
-            link = await self._wait_for_link(arrived_s + QUEUE_TIMEOUT_S)
+            link = await self._wait_for_link(deadline_s)
             with suppress(Interrupted):
                 return await link.request(build)
 

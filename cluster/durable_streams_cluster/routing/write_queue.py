@@ -44,8 +44,6 @@ from durable_streams_cluster.telemetry.metrics import LatencySampler
 
 log = logging.getLogger(__name__)
 
-QUEUE_TIMEOUT_S = 5.0
-"""Time for which a request waits for a usable link before it fails with a retryable error."""
 TIMEOUT_MARGIN_S = 3.0
 """Time that a sent write waits beyond the proposal timeout, so that the server's more precise error can arrive."""
 CLOSE_RETRY_DELAY_S = 0.1
@@ -307,10 +305,11 @@ class WriteQueue:
 
     def expire(self, now_s: float, problem: str) -> None:
         """Fail the writes that have timed out by ``now_s``. ``problem`` says why there is no usable link."""
-        for write in [write for write in self._queued if now_s - write.submitted_s >= QUEUE_TIMEOUT_S]:
+        limits = self._limits
+        # A write waits as long as it would on a node. The official ``IdempotentProducer`` does not retry after a 503.
+        for write in [write for write in self._queued if now_s - write.submitted_s >= limits.proposal_timeout_s]:
             cause = problem if self._link is None else self._explain_wait(write)
             self._fail_queued(write, Unavailable(f"{cause}; nothing was stored"))
-        limits = self._limits
         timeout_s = limits.proposal_timeout_s + TIMEOUT_MARGIN_S
         overdue = [
             (write_id, write) for write_id, write in self._sent.items() if now_s - write.submitted_s >= timeout_s

@@ -12,7 +12,7 @@ from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES
 from durable_streams_cluster.http_api.pages import listing
 from durable_streams_cluster.routing import router as routing
-from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
+from durable_streams_cluster.routing.shard_client import QUEUE_TIMEOUT_S
 from durable_streams_cluster.service.stream_info import estimate_row_bytes
 from tests.support.sharded import running_shards
 from tests.support.virtual_time_node import append, create

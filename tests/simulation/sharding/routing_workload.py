@@ -6,7 +6,7 @@ from functools import partial
 
 from durable_streams_cluster.api.interface import Listing, OffsetSentinel
 from durable_streams_cluster.common.errors import ClusterError
-from durable_streams_cluster.routing.write_queue import QUEUE_TIMEOUT_S
+from durable_streams_cluster.routing.shard_client import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import Append, Create, Delete
 from tests.simulation.access import AuthorizedStreams
 from tests.simulation.clients import CLOSABLE_PATHS, PLAIN_PATHS, TEXT, Client, PipeliningClient
