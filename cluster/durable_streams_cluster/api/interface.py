@@ -353,10 +353,14 @@ async def resolve_fork_content_type(streams: "StreamService", path: str, source:
 
 
 async def confirm_existing(streams: "StreamService", command: Create) -> Created | ConfigMismatch | None:
-    """Return the outcome that a create command has on an existing stream, or None if there is no stream.
+    """Return the outcome that a create command has on an existing stream, or None if only submitting it can tell.
 
     The command is not submitted, so it cannot create a stream even if a delete is in flight. The TTL is not renewed.
+    The result is None if there is no stream, and if the command has user metadata: comparing that would let a caller
+    test guesses about metadata that it may not read.
     """
+    if command.user_metadata is not None:
+        return None
     info = await streams.head(command.path)
     if not isinstance(info, StreamInfo):
         return None

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, validate_write_command
-from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded, Unavailable
+from durable_streams_cluster.common.errors import ClusterError, CorruptData, OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, MIN_TRANSFER_BYTES_PER_S, URGENT_HEADROOM, Limits
 from durable_streams_cluster.routing.client_link import ClientLink
@@ -69,6 +69,17 @@ class _PendingWrite(WriteFuture, eq=False, kw_only=True):
     """Whether the shard has rejected the copy that was sent last, because its session had ended."""
     was_unknown: bool = False
     """Whether a member has reported an unknown outcome for the write. A second such report is final."""
+
+    @property
+    def has_intent(self) -> bool:
+        """Whether the write creates a fork across shards, and an earlier copy of it has stored the intent."""
+        return isinstance(self.command, Create) and self.command.intent_id is not None
+
+    def fail(self, error: Exception) -> None:
+        """Deliver an error. No error can rule out that the leader completes a stored intent."""
+        if self.has_intent and not isinstance(error, OutcomeUnknown):
+            error = OutcomeUnknown(f"the fork {self.command.path!r} may or may not be created: repeat the request")
+        self.set_result(error)
 
 
 class WriteQueue:
@@ -279,7 +290,10 @@ class WriteQueue:
         if self._resolution is not None and not write.is_heartbeat and _may_have_taken_effect(result):
             path = write.command.path
             self._last_applied_ids[path] = max(write_id, self._last_applied_ids.get(path, 0))
-        write.set_result(result)
+        if isinstance(result, Exception):
+            write.fail(result)
+        else:
+            write.set_result(result)
 
     def _fail_sent(self, write_id: int, problem: str) -> None:
         if self._sent[write_id].is_rejected:
@@ -292,7 +306,7 @@ class WriteQueue:
         self.inflight_bytes -= write.size
         if write.binding is not None:
             write.binding.cancel()
-        write.set_result(error)
+        write.fail(error)
 
     def fail_all(self, problem: str) -> None:
         """Fail all writes, because the client is closed."""
@@ -395,14 +409,20 @@ class WriteQueue:
         while True:
             try:
                 return await self._close_session(CloseSession(self._session_id, self._session_start_index))
-            except (ClusterError, BadRequest) as error:
+            except ClusterError as error:
                 log.debug("failed to close the session; will retry", extra={"fields": {"error": str(error)}})
+            except Exception:  # No write is sent until the session is closed, so this task must not end.
+                log.exception("unexpected error while closing the session; will retry")
             await asyncio.sleep(CLOSE_RETRY_DELAY_S)
 
     def _deliver_recorded(self, write_id: int, recorded: Appended | bytes) -> None:
         """Deliver a recorded outcome. If it is only the first step of a fork, prepare the write to take the others."""
         write = self._sent[write_id]
-        outcome = decode_outcome(recorded) if isinstance(recorded, bytes) else recorded
+        try:
+            outcome = decode_outcome(recorded) if isinstance(recorded, bytes) else recorded
+        except CorruptData as error:  # A newer build may have recorded it.
+            self._fail_sent(write_id, str(error))
+            return
         if isinstance(outcome, ForkStarted):
             write.command = replace(write.command, intent_id=outcome.intent_id)
         else:
@@ -414,14 +434,10 @@ class WriteQueue:
         The member has then rejected the write, and its reply was lost. Resending the write would reorder the two.
         """
         write = self._sent.get(write_id)
-        if write is None or _has_intent(write.command):
+        if write is None or write.has_intent:
             return False
         return write_id < self._last_applied_ids.get(write.command.path, 0)
 
 
 def _may_have_taken_effect(result: WriteResult) -> bool:
     return not isinstance(result, Exception) or isinstance(result, OutcomeUnknown)
-
-
-def _has_intent(command: WriteCommand) -> bool:
-    return isinstance(command, Create) and command.intent_id is not None

@@ -14,7 +14,9 @@ from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Un
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.replica import sessions
 from durable_streams_cluster.routing.link_server import LinkServer
+from durable_streams_cluster.routing.messages import encode
 from durable_streams_cluster.routing.shard_client import ShardClient
+from durable_streams_cluster.service import forks
 from durable_streams_cluster.streams.commands import (
     Append,
     Create,
@@ -242,6 +244,19 @@ async def test_shard_keeps_only_the_latest_outcomes_while_one_write_is_stuck() -
         assert not outcome.existed
 
 
+async def test_outcome_that_cannot_be_decoded_fails_only_its_write() -> None:
+    async with running_link() as link:
+        link.channels["a"].other.delay_s = LOST_S
+        with patch.object(sessions, "encode_outcome", return_value=encode(("NewerOutcome", {}))):
+            creation = link.client.submit(create("t"))
+            writes = submit_appends(link.client, b"1")
+            await asyncio.sleep(0.1)
+        link.channels["a"].sever()
+        with pytest.raises(OutcomeUnknown, match="NewerOutcome"):
+            await creation
+        assert await positions(writes + submit_appends(link.client, b"2")) == [1, 2]
+
+
 # --- Evicted sessions.
 
 
@@ -299,7 +314,10 @@ async def test_gateway_resolves_writes_that_pass_a_node_of_another_shard(broken:
         await server.aclose()
 
 
-async def test_fork_across_shards_is_created_once_if_its_reply_is_lost() -> None:
+@pytest.mark.parametrize("is_resend_rejected", [False, True])
+async def test_fork_across_shards_is_created_once_if_its_reply_is_lost(
+    is_resend_rejected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with running_shards(3) as deployment:
         router = deployment.shards[0].router
         source = deployment.path_on(1, "source")
@@ -307,12 +325,17 @@ async def test_fork_across_shards_is_created_once_if_its_reply_is_lost() -> None
         await router.submit(Create(source, "text/plain", None, None, False, b"inherited", None))
         channel = deployment.shards[0].sharded.clients[2]._link._channel
         channel.other.delay_s = LOST_S
-        writes = [
-            router.submit(Create(fork, "text/plain", None, None, False, b"", Fork(source, None, 0))),
-            router.submit(Append(fork, "text/plain", b"!", False, None, None)),
-        ]
+        creation = router.submit(Create(fork, "text/plain", None, None, False, b"", Fork(source, None, 0)))
+        addition = router.submit(Append(fork, "text/plain", b"!", False, None, None))
         await asyncio.sleep(1)
         assert isinstance(await deployment.shards[2].local.head(fork), StreamInfo)
+        if is_resend_rejected:
+            monkeypatch.setattr(forks, "MAX_PENDING_FORKS", 0)
         channel.sever()
-        assert await positions(writes) == [9, 10]
-        assert not (await writes[0]).existed
+        assert await positions([addition]) == [10]
+        if is_resend_rejected:
+            with pytest.raises(OutcomeUnknown):
+                await creation
+        else:
+            assert await positions([creation]) == [9]
+            assert not (await creation).existed

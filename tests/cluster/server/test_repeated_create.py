@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from urllib.parse import urlsplit
 
 import httpx
@@ -12,6 +13,8 @@ import pytest
 
 from durable_streams_client import Client, PermissionDeniedError
 from durable_streams_cluster.auth import revocation
+from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.driver.admission import Admission
 from tests.cluster.server.access_harness import ALL_SCOPES, BINARY, OK, Tenant, auth_file, running_deployment
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("server", ["node", "gateway"])]
@@ -26,7 +29,6 @@ CONFIGS: list[dict[str, str]] = [
     {"stream-ttl": "600"},
     {"stream-expires-at": "2999-01-01T00:00:00Z"},
     {"stream-closed": "true"},
-    {"stream-metadata": '{"a":1}'},
     {"stream-lease-duration": "600"},
     {"if-none-match": "*"},
 ]
@@ -58,7 +60,6 @@ async def test_existing_stream_responds_as_it_would_to_its_creator(server: str, 
         for number, config in enumerate([*CONFIGS, fork]):
             targets.append(f"{STREAM}{number}")
             assert await tenant.http(f"PUT {STREAM}{number}", config) == OK
-        assert await tenant.http(f"PATCH {STREAM}5", {"stream-metadata": '{"a":2}'}) == OK
         for target in (DOCUMENT, AWARENESS):
             targets.append(target)
             assert await tenant.http(f"PUT {target}") == OK
@@ -70,7 +71,25 @@ async def test_existing_stream_responds_as_it_would_to_its_creator(server: str, 
         assert await repeat_all(["read"], [*CONFIGS, fork]) == await repeat_all(["read", "create"], [*CONFIGS, fork])
         assert await repeat_all(["append"], CONFIGS) == await repeat_all(["create"], CONFIGS)
         deployment.set_policy(auth_file(["append"]))
-        assert await tenant.http(f"PUT {STREAM}8", fork) == "403", "a fork needs `read` on its source"
+        assert await tenant.http(f"PUT {STREAM}7", fork) == "403", "a fork needs `read` on its source"
+
+
+async def test_does_not_confirm_guesses_about_metadata(server: str, tmp_path: Path) -> None:
+    async with running_deployment(tmp_path) as deployment:
+        tenant = deployment.new_tenant(server)
+        guesses = [{"stream-metadata": '{"pin":1}'}, {"stream-metadata": '{"pin":2}'}]
+        assert await tenant.http(f"PUT {STREAM}", guesses[0]) == OK
+        deployment.set_policy(auth_file(["read", "append"]))
+        assert [await tenant.http(f"PUT {STREAM}", guess) for guess in guesses] == ["403", "403"]
+
+
+async def test_editor_opens_document_while_no_write_is_accepted(server: str, tmp_path: Path) -> None:
+    async with running_deployment(tmp_path) as deployment:
+        tenant = deployment.new_tenant(server)
+        assert await tenant.http(f"PUT {DOCUMENT}") == OK
+        with patch.object(Admission, "admit", side_effect=Unavailable("this deployment is read-only")):
+            assert await tenant.http(f"PUT {DOCUMENT}") == OK
+            assert await tenant.http(f"PUT {DOCUMENT}2") == "503"
 
 
 async def test_rpcs_confirm_existing_stream_but_create_none(server: str, tmp_path: Path) -> None:

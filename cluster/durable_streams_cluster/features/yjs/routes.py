@@ -98,7 +98,9 @@ class YjsApi:
         body = await self._host.read_body(request, principal)
         await self._writer.validate_initial_body(body)
         command = requests.decode_create(document.log_path, headers, body, None, None, principal.owner(), self._limits)
-        return responses.from_outcome(await self._streams.submit(command), request.origin + request.path)
+        # The browser client opens a document with one PUT. That must also work while the deployment is read-only.
+        outcome = await confirm_existing(self._streams, command) or await self._streams.submit(command)
+        return responses.from_outcome(outcome, request.origin + request.path)
 
     async def _confirm_existing(self, request: Request, document: Document, principal: Principal) -> Response:
         """Serve the PUT of a principal that may not create the document. An existing document ignores the body."""
