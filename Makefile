@@ -141,6 +141,10 @@ nightly-sharding: node $(VENV)/.nightly ## Several shards on real processes: the
 nightly-interop: node ## Every read method of the official clients, compared with the reference server
 	$(NIGHTLY) -n 2
 
+nightly-failover: node ## The official clients through nodes, gateways and nginx while servers fail or restart
+	@$(REQUIRE) nginx=nginx-light openssl=openssl $(NETNS)
+	$(NIGHTLY)
+
 nightly-browser: node $(VENV)/.nightly ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)
 	$(NIGHTLY)

@@ -50,6 +50,10 @@ class Node(Server):
     def shard(self) -> int:
         return int(self.name.partition("/s")[2] or 0)
 
+    @property
+    def url(self) -> str:
+        return f"http://{self.host}:{self.ports['http']}"
+
     def connect(self, listener: str) -> Connection:
         """Return a connection to a listener. It gives up quickly on a node that is cut off."""
         return Connection(self.host, self.ports[listener], CONNECT_TIMEOUT_S)

@@ -1,7 +1,7 @@
 """One network namespace per node, connected by a bridge, with nftables rules that drop packets between nodes.
 
-Only traffic between nodes is dropped or throttled; clients can always reach every node. This requires root, ``ip`` and
-``tc`` (iproute2), and ``nft`` (nftables). Latency is not injected, because the kernel may lack netem.
+Clients can reach every node unless a test calls ``drop_from_host``. This requires root, ``ip`` and ``tc`` (iproute2),
+and ``nft`` (nftables). Latency is not injected, because the kernel may lack netem.
 """
 
 import itertools
@@ -72,11 +72,18 @@ class Network:
     def drop(self, receiver: int, senders: Iterable[int], percent: int = 100) -> None:
         """Drop ``percent`` percent of the packets that ``senders`` send to node ``receiver``."""
         sampling = "" if percent == 100 else f"numgen random mod 100 < {percent} "
-        rules = [f"add rule inet {TABLE} input ip saddr {self.hosts[sender]} {sampling}drop" for sender in senders]
+        self._add_rules(receiver, [f"ip saddr {self.hosts[sender]} {sampling}drop" for sender in senders])
+
+    def drop_from_host(self, receiver: int, port: int | None = None) -> None:
+        """Drop the packets that processes outside the namespaces send to a node, or only to one of its TCP ports."""
+        destination = "" if port is None else f"tcp dport {port} "
+        self._add_rules(receiver, [f"ip saddr {self._gateway} {destination}drop"])
+
+    def _add_rules(self, receiver: int, rules: Iterable[str]) -> None:
         lines = [
             f"add table inet {TABLE}",
             f"add chain inet {TABLE} input {{ type filter hook input priority 0; policy accept; }}",
-            *rules,
+            *(f"add rule inet {TABLE} input {rule}" for rule in rules),
         ]
         _run(*self.command_prefix(receiver), "nft", "-f", "-", stdin="\n".join(lines))
 
