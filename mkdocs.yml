@@ -77,6 +77,7 @@ nav:
           - guides/langgraph.md
           - guides/mcp.md
           - guides/openai-agents.md
+      - guides/failover.md
       - guides/testing.md
   - Operations:
       - operations/deployment.md
@@ -142,6 +143,7 @@ nav:
           - testing/sharded-simulation.md
           - testing/generated-splits.md
           - testing/chaos.md
+          - testing/failover.md
           - testing/disk-faults.md
           - testing/attacks.md
           - testing/planted-bugs.md
