@@ -2,11 +2,17 @@
 import { DurableStream, IdempotentProducer, stream } from "@durable-streams/client"
 import { run } from "./runner.mjs"
 
+// Without backpressure, a slow machine needs minutes for the batches that queue up during a fault.
+const MAX_BATCHES = 5
+
 await run({
   async write(url, messages, onError) {
     const handle = new DurableStream({ url, contentType: "application/json" })
     const producer = new IdempotentProducer(handle, "writer", { onError })
-    for await (const number of messages) producer.append(JSON.stringify({ number }))
+    for await (const number of messages) {
+      producer.append(JSON.stringify({ number }))
+      if (producer.inFlightCount >= MAX_BATCHES) await producer.flush()
+    }
     await producer.close()
   },
 
