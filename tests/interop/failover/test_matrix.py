@@ -90,6 +90,8 @@ def test_clients_survive_kill_of_linked_follower(deployment: Deployment, roles: 
             victim.kill()
         network.heal()
         workload.wait_for_progress()
+        victim.start()
+        workload.wait_for_progress()
         workload.check()
 
 

@@ -1,4 +1,4 @@
-"""What each official client does when the gateway that holds its connection is killed.
+"""Behavior of each official client when the gateway that holds its connection is killed.
 
 No server can hide this failure. These tests pin the results that docs/guides/failover.md describes.
 """

@@ -40,7 +40,7 @@ class Cell:
 
 @dataclass(frozen=True)
 class Status:
-    """What the application has seen of a cell so far."""
+    """The application's view of a cell."""
 
     sent: int
     """The number of messages that the application has passed to the client."""
