@@ -6,6 +6,7 @@ A gateway has no replica. It holds only requests in flight and the newest pages 
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from random import SystemRandom
 
@@ -50,6 +51,8 @@ from durable_streams_proto.v1.streams_pb2 import TopologyResponse
 
 log = logging.getLogger(__name__)
 
+TOPOLOGY_WAIT_S = 5.0
+"""Time that the gateway waits for the topology at startup before it opens its HTTP port anyway."""
 SLOW_START_S = 10.0
 """Time that the gateway waits for the cluster at startup before it logs a warning with the reason."""
 
@@ -271,9 +274,8 @@ class Gateway:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self, on_ready: Callable[[Addresses], None]) -> None:
-        """Start the listeners and call ``on_ready`` once any shard responds. Until then, requests get 503."""
+        """Start the listeners and call ``on_ready`` once any shard responds."""
         await self.ops.start()
-        await self.http.start()
         grpc = self._config.grpc
         if grpc is not None and self.grpc is not None:
             await self.grpc.start()
@@ -288,6 +290,11 @@ class Gateway:
             **self._features.tasks,
         }
         self._tasks = [asyncio.create_task(self._supervisor.run(name, task), name=name) for name, task in tasks.items()]
+        # Requests that arrive before the shard count is known fail with 503, which some official clients do not retry.
+        # While the port is closed, a reverse proxy sends them to another gateway.
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._has_topology.wait(), TOPOLOGY_WAIT_S)
+        await self.http.start()
         try:
             async with asyncio.timeout(SLOW_START_S):
                 await self._shards.first_connection.wait()

@@ -21,6 +21,7 @@ from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.gateway import shards as shards_module
+from durable_streams_cluster.http_server.server import HttpServer
 from durable_streams_cluster.routing import shard_client
 from durable_streams_cluster.server import gateway as gateway_module
 from durable_streams_cluster.server.gateway import TOKEN_TTL_S, Gateway, GatewayTokenProvider, run_gateway
@@ -96,7 +97,8 @@ async def running_gateway(
         node,
         world,
     )
-    await fixture.wait_until_listening()
+    with patch.object(gateway_module, "TOPOLOGY_WAIT_S", TIMEOUT_S if reachable else 0):
+        await fixture.wait_until_listening()
     try:
         if reachable:
             await fixture.starting
@@ -112,6 +114,23 @@ async def running_gateway(
 
 
 # --- Readiness.
+
+
+async def test_opens_http_port_only_after_it_knows_the_topology() -> None:
+    knew_topology: list[bool] = []
+    start_listener = HttpServer.start
+
+    async def record_start(server: HttpServer) -> None:
+        if server.name == "http":
+            knew_topology.append(on_topology.called)
+        await start_listener(server)
+
+    with (
+        patch.object(Gateway, "_on_topology", autospec=True, side_effect=Gateway._on_topology) as on_topology,
+        patch.object(HttpServer, "start", record_start),
+    ):
+        async with running_gateway():
+            assert knew_topology == [True]
 
 
 async def test_becomes_ready_when_cluster_responds() -> None:
