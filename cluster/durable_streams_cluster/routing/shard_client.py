@@ -62,7 +62,7 @@ from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 QUEUE_TIMEOUT_S = 5.0
-"""Time for which a read or a call waits for a usable link before it fails with a retryable error."""
+"""Time for which a call waits for a usable link. Reads and writes wait as long as they would for a leader on a node."""
 TAIL_CACHE_BUDGET_DIVISOR = 8
 """The tail caches of a process may use 1/N of the memory budget, where N is this number."""
 
@@ -120,7 +120,7 @@ class ShardClient:
             close_session=self.close_session,
             on_queued=self.start,
         )
-        self._write_timeout_s = limits.proposal_timeout_s
+        self._request_timeout_s = limits.proposal_timeout_s
         self._writes.traceparent = traceparent
         self._write_shares = WriteShares(limits, self._writes.submit)
         self.on_write_result = self._writes.on_result
@@ -196,8 +196,7 @@ class ShardClient:
 
     async def read_last_stream_id(self, path: str) -> int:
         """Return the highest stream ID of the shard of ``path``, with a linearizable read."""
-        self.routed_reads += 1
-        stream_id: int = await self._request(lambda new: ReadLastStreamId(new, path), self._write_deadline_s())
+        stream_id: int = await self._query(lambda new: ReadLastStreamId(new, path), _now_s())
         return stream_id
 
     def submit(self, command: WriteCommand) -> WriteFuture:
@@ -206,12 +205,8 @@ class ShardClient:
 
     async def close_session(self, command: CloseSession) -> Session | None:
         """Close the session of this client, or of a gateway that writes through it."""
-        session: Session | None = await self._request(lambda new: ResolveWrites(new, command), self._write_deadline_s())
+        session: Session | None = await self._request(lambda new: ResolveWrites(new, command), _now_s())
         return session
-
-    def _write_deadline_s(self) -> float:
-        """Return the time until which a request on behalf of a write waits for a link."""
-        return _now_s() + self._write_timeout_s
 
     # ----------------------------------------------------------------------------------------------------------- reads
 
@@ -271,12 +266,12 @@ class ShardClient:
     async def _query(self, build: Callable[[int], Request], arrived_s: float) -> Any:
         """Count a request that has no effect, and return its result."""
         self.routed_reads += 1
-        return await self._request(build, arrived_s + QUEUE_TIMEOUT_S)
+        return await self._request(build, arrived_s)
 
-    async def _request(self, build: Callable[[int], Request], deadline_s: float) -> Any:
+    async def _request(self, build: Callable[[int], Request], arrived_s: float) -> Any:
         """Return the result of an idempotent request, repeating it whenever the link changes."""
         while True:
-            link = await self._wait_for_link(deadline_s)
+            link = await self._wait_for_link(arrived_s + self._request_timeout_s)
             with suppress(Interrupted):
                 return await link.request(build)
 

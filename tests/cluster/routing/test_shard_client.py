@@ -26,7 +26,6 @@ from durable_streams_cluster.routing import link_requests
 from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES, TICK_S
 from durable_streams_cluster.routing.messages import STREAM_WINDOW_BYTES
-from durable_streams_cluster.routing.shard_client import QUEUE_TIMEOUT_S
 from durable_streams_cluster.streams.commands import (
     Append,
     Delete,
@@ -243,15 +242,18 @@ async def test_requests_for_an_unavailable_shard_fail_after_the_queue_timeout(fa
         link.elect("")
         await asyncio.sleep(0.5)
         client, started_s = link.client, now_s()
-        requests = [client.head("s"), client.read("s", START), client.read("s", START)]
+        requests = [client.submit(append("s")), client.head("s"), client.read("s", START), client.read("s", START)]
         requests.append(link.calls.call(1, ECHO, "", timeout_s=60))
         errors = await asyncio.gather(*requests, return_exceptions=True)
         assert all(isinstance(error, Unavailable) and "shard 1 is unavailable" in str(error) for error in errors)
-        assert QUEUE_TIMEOUT_S - 1 < now_s() - started_s < QUEUE_TIMEOUT_S + 0.01
-        with pytest.raises(Unavailable, match=r"shard 1 is unavailable.*nothing was stored"):
-            await client.submit(append("s"))
-        queued = [client.submit(append("s", b"later")), client.submit(ReplaceMetadata("s", "{}"))]
-        await asyncio.sleep(2 * QUEUE_TIMEOUT_S)  # Writes wait longer than reads.
+        timeout_s = Limits().proposal_timeout_s
+        assert timeout_s - 1 < now_s() - started_s < timeout_s + 0.01
+        queued = [
+            client.submit(append("s", b"later")),
+            client.submit(ReplaceMetadata("s", "{}")),
+            asyncio.ensure_future(client.head("s")),
+        ]
+        await asyncio.sleep(timeout_s - 2)
         link.unreachable.clear()
         link.elect("c")
         await asyncio.gather(*queued)

@@ -22,7 +22,6 @@ from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.node import Addresses
 from durable_streams_cluster.gateway import shards as shards_module
 from durable_streams_cluster.http_server.server import HttpServer
-from durable_streams_cluster.routing import shard_client
 from durable_streams_cluster.server import gateway as gateway_module
 from durable_streams_cluster.server.gateway import TOKEN_TTL_S, Gateway, GatewayTokenProvider, run_gateway
 from durable_streams_cluster.server.security import Security
@@ -155,9 +154,8 @@ async def test_becomes_ready_when_cluster_responds() -> None:
 @pytest.mark.slow
 async def test_responds_503_and_warns_once_without_cluster(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
     monkeypatch.setattr(gateway_module, "SLOW_START_S", 0.5)
-    monkeypatch.setattr(shard_client, "QUEUE_TIMEOUT_S", 0.3)
     caplog.set_level(logging.WARNING, "durable_streams_cluster")
-    async with running_gateway(reachable=False) as fixture:
+    async with running_gateway(reachable=False, limits=Limits(proposal_timeout_s=0.3)) as fixture:
         for path in ("/v1/stream/s", "/v1/stream/s?offset=-1&live=sse", "/v1/stream/s?offset=now&live=long-poll"):
             response = await fixture.get(path)
             assert (response.status_code, response.headers["retry-after"]) == (503, "1")
