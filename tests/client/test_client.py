@@ -336,9 +336,8 @@ async def test_each_failure_raises_specific_error(target: str) -> None:
         await stream.append("x", stream_seq="5")
         await assert_fails(stream.append("x", stream_seq="4"), e.SeqConflictError, "must be greater than '5'")
         end = (await stream.head()).offset
-        await assert_fails(
-            stream.append("x", if_match=f"{9:016d}_{9:016d}"), e.OffsetMismatchError, "tail offset", offset=end
-        )
+        beyond_end = f"{end.partition('_')[0]}_{999:016d}"
+        await assert_fails(stream.append("x", if_match=beyond_end), e.OffsetMismatchError, "tail offset", offset=end)
         await stream.append("y", if_match=end)
         await assert_fails(stream.read("7"), e.BadRequestError, "offset must be -1, now, or an offset", field="offset")
         await assert_fails(stream.read(f"{9:016d}_{9:016d}"), e.RetentionGoneError, "read from -1")

@@ -23,8 +23,8 @@ from tests.support.virtual_time_node import append, create
 
 pytestmark = pytest.mark.loop("virtual")
 
-BEFORE_TIMEOUT_S, AFTER_TIMEOUT_S = 1, 8
-"""Durations on either side of the five seconds for which a request waits for a shard."""
+BEFORE_TIMEOUT_S, AFTER_TIMEOUT_S = 1, 18
+"""Durations on either side of the 15 seconds for which a request waits for a shard."""
 
 
 class Call:

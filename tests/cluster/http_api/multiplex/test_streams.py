@@ -115,7 +115,7 @@ async def test_stream_of_an_unavailable_shard_recovers_while_the_others_run() ->
         deployment.cut(1)
         for shard, path in enumerate(paths):
             await deployment.shards[shard].local.submit(append(path))
-        await asyncio.sleep(40)
+        await asyncio.sleep(50)  # The next linearizable read starts after 30 s, and waits 15 s for the shard.
         assert (read.text(paths[0]), read.text(paths[1]), read.errors(paths[1])) == ("x", "", [(503, True)])
         deployment.heal(1)
         await asyncio.sleep(15)
