@@ -10,7 +10,6 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
-from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import (
     ClusterError,
     OutcomeUnknown,
@@ -20,20 +19,13 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
     WrongShard,
 )
-from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, URGENT_HEADROOM, Limits
+from durable_streams_cluster.common.limits import URGENT_HEADROOM, Limits
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
 from durable_streams_cluster.replica.replica import Replica
-from durable_streams_cluster.streams.commands import (
-    Append,
-    Command,
-    Create,
-    consumes_disk_space,
-    estimate_size,
-    is_urgent,
-)
+from durable_streams_cluster.streams.commands import Append, Command, Create, consumes_disk_space, is_urgent
 from durable_streams_cluster.streams.outcomes import (
     DeferredByHold,
     ForkPending,
@@ -105,15 +97,11 @@ class Admission:
         """Count a local write against the limits, and return the command to propose.
 
         Raises:
-            BadRequest: The command is too large for the log and the transport.
             Overloaded: Too much is in flight, or the store is stalled.
             StorageFull: The disk is almost full and the command would consume space.
             StorageError: The store cannot be read.
             Unavailable: The shard is read-only, or has not finished its unsafe recovery.
         """
-        if (encoded_bytes := estimate_size(command)) > MAX_COMMAND_BYTES:
-            rule = f"needs a log entry of {encoded_bytes} bytes, but the limit is {MAX_COMMAND_BYTES} bytes"
-            raise BadRequest("body", rule, TOO_LARGE)
         state = self._replica.store.committed.applied.group
         if state.write_mode is not WRITABLE and (rejection := check_writable(state, command)):
             raise refusal_to_error(rejection)

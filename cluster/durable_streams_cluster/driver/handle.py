@@ -3,8 +3,10 @@
 import asyncio
 
 from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import ShuttingDown, StorageError, Unavailable
 from durable_streams_cluster.common.ids import Index, NodeId, Term
+from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES
 from durable_streams_cluster.driver.admission import Admission, NodeReplica
 from durable_streams_cluster.driver.ready_loop import ReadyLoop
 from durable_streams_cluster.driver.removal import Removal
@@ -12,7 +14,7 @@ from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.read_barrier import ReadBarrier
-from durable_streams_cluster.streams.commands import AssignSlots, Command
+from durable_streams_cluster.streams.commands import AssignSlots, Command, estimate_size
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.slots import DIRECTORY_STREAM
@@ -85,6 +87,10 @@ class GroupHandle:
             raise ShuttingDown("this node is shutting down")
         if self.is_awaiting_slots and type(command) is not AssignSlots and command.path != DIRECTORY_STREAM:
             raise Unavailable(_AWAITING_SLOTS)
+        encoded_bytes = estimate_size(command)
+        if encoded_bytes > MAX_COMMAND_BYTES:
+            rule = f"needs a log entry of {encoded_bytes} bytes, but the limit is {MAX_COMMAND_BYTES} bytes"
+            raise BadRequest("body", rule, TOO_LARGE)
         try:
             command = self._admission.admit(command, size)
         except StorageError as error:
@@ -94,7 +100,7 @@ class GroupHandle:
             sampler.skip -= 1
         else:
             future.add_done_callback(sampler.start())
-        self._replica.propose(command, (future, size), self._clock.monotonic_ms())
+        self._replica.propose(command, (future, size), encoded_bytes, self._clock.monotonic_ms())
         if self._tracer is not None:
             self._tracer.trace(command, future)
         ready_loop.schedule_proposals()

@@ -56,7 +56,7 @@ from durable_streams_cluster.replica.snapshots import ReceivedSnapshot, Snapshot
 from durable_streams_cluster.storage.kv import KvView, WriteBatch
 from durable_streams_cluster.storage.raft_log import RaftLogStore
 from durable_streams_cluster.storage.stream_store import StreamStore
-from durable_streams_cluster.streams.commands import Command, estimate_size
+from durable_streams_cluster.streams.commands import Command
 from durable_streams_cluster.streams.view import WRITABLE
 
 _INITIAL_LEADERLESS_TICKS = 1_000_000
@@ -230,9 +230,12 @@ class Replica(Generic[W, R]):
         self._forwarder.report_unreachable(peer)
         return was_transferee
 
-    def propose(self, command: Command, token: W, monotonic_ms: int) -> None:
-        """Queue a command. ``token`` comes back in ``Effects.completions``, ``rejections`` or ``unknown``."""
-        self._proposals.add(command, token, estimate_size(command), monotonic_ms)
+    def propose(self, command: Command, token: W, encoded_bytes: int, monotonic_ms: int) -> None:
+        """Queue a command, whose ``estimate_size`` is ``encoded_bytes``.
+
+        ``token`` comes back in ``Effects.completions``, ``rejections`` or ``unknown``.
+        """
+        self._proposals.add(command, token, encoded_bytes, monotonic_ms)
 
     def read(self, barrier: ReadBarrier[R]) -> None:
         """Queue a read barrier. ``on_written`` returns its token when the read may proceed."""

@@ -138,10 +138,23 @@ class Sessions:
         for proposal, outcome in zip(proposals, outcomes, strict=True):
             command = proposal.command
             tag: SessionTag | None = getattr(command, "session", None)
-            if tag is not None:
-                self._record_outcome(tag, outcome, index)
-            elif type(command) is CloseSession and not self._may_be_evicted(command.session_id, command.start_index):
-                self._use(command.session_id, index).is_closed = True
+            if tag is None:
+                if type(command) is CloseSession:
+                    self._close(command, index)
+                continue
+            stored = outcome if type(outcome) is Appended else _encode_for_router(outcome)
+            if stored is None:
+                continue
+            while tag is not None:  # Each router that the write has passed needs the outcome.
+                session = self._sessions.get(tag.session_id)
+                if session is None or session.index != index:
+                    session = self._use(tag.session_id, index)
+                if tag.acknowledged_upto:
+                    self._forget_acknowledged(session, tag)
+                if tag.write_id not in session.outcomes:
+                    session.outcomes[tag.write_id] = stored
+                    self._outcome_count += 1
+                tag = tag.previous
         while len(self._sessions) > MAX_SESSIONS:
             self._evict(self._find_oldest())
         while self._outcome_count > MAX_OUTCOMES:
@@ -156,25 +169,9 @@ class Sessions:
     def _may_be_evicted(self, session_id: int, start_index: int) -> bool:
         return session_id not in self._sessions and start_index < self.evicted_index
 
-    def _record_outcome(self, tag: SessionTag | None, outcome: Outcome | RetryableRejection, index: Index) -> None:
-        """Store an outcome in the session of each router that the write has passed."""
-        stored: Appended | bytes
-        if type(outcome) is Appended:
-            stored = outcome
-        elif isinstance(outcome, RetryableRejection):
-            return  # The write has had no effect, so its router may resend it.
-        else:
-            stored = encode_outcome(_without_paths(outcome))
-        while tag is not None:
-            session = self._sessions.get(tag.session_id)
-            if session is None or session.index != index:
-                session = self._use(tag.session_id, index)
-            if tag.acknowledged_upto:
-                self._forget_acknowledged(session, tag)
-            if tag.write_id not in session.outcomes:
-                session.outcomes[tag.write_id] = stored
-                self._outcome_count += 1
-            tag = tag.previous
+    def _close(self, command: CloseSession, index: Index) -> None:
+        if not self._may_be_evicted(command.session_id, command.start_index):
+            self._use(command.session_id, index).is_closed = True
 
     def _forget_acknowledged(self, session: _MutableSession, tag: SessionTag) -> None:
         unacknowledged = frozenset(tag.unacknowledged)
@@ -223,12 +220,17 @@ class Sessions:
         self.evicted_index = max(self.evicted_index, session.index)
 
 
-def _without_paths(outcome: Outcome) -> Outcome:
-    """Return the part of an outcome that a router needs. A session must not keep the path of an erased stream."""
+def _encode_for_router(outcome: Outcome | RetryableRejection) -> bytes | None:
+    """Return the part of an outcome that a router needs, or None if the write had no effect and may be resent.
+
+    A session must not keep the path of an erased stream.
+    """
+    if isinstance(outcome, RetryableRejection):
+        return None
     match outcome:
         case UnpinQueued():
-            return Deleted(soft=False)
+            return encode_outcome(Deleted(soft=False))
         case IntentStored(pin):
-            return ForkStarted(pin.fork_ref.id)
+            return encode_outcome(ForkStarted(pin.fork_ref.id))
         case _:
-            return outcome
+            return encode_outcome(outcome)

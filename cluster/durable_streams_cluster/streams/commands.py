@@ -695,14 +695,19 @@ def estimate_size(command: Command) -> int:
     The command's properties must count every other variable-length field, because batches are sized by this estimate.
     """
     size = FIXED_FIELD_BYTES + 4 * len(command.path)
-    tag: SessionTag | None = getattr(command, "session", None)
+    if type(command) is Append:
+        tag = command.session
+        size += len(command.body)
+        if command.producer is not None:
+            size += 4 * len(command.producer.id)
+    else:
+        tag = getattr(command, "session", None)
+        properties = COMMAND_PROPERTIES[type(command)]
+        size += properties.payload_bytes(command) + properties.other_bytes(command)
     while tag is not None:
         size += 9 * (5 + len(tag.unacknowledged))  # An integer takes at most 9 bytes.
         tag = tag.previous
-    if type(command) is Append:
-        return size + len(command.body) + (4 * len(command.producer.id) if command.producer is not None else 0)
-    properties = COMMAND_PROPERTIES[type(command)]
-    return size + properties.payload_bytes(command) + properties.other_bytes(command)
+    return size
 
 
 def consumes_disk_space(command: Command) -> bool:

@@ -18,7 +18,7 @@ from durable_streams_cluster.storage.codecs import decode_entry, decode_proposal
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView, WriteBatch
 from durable_streams_cluster.storage.memory import MemoryKv
 from durable_streams_cluster.streams import read
-from durable_streams_cluster.streams.commands import Append, Command, Create
+from durable_streams_cluster.streams.commands import Append, Command, Create, estimate_size
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
 
 _run_ids = itertools.count(1)
@@ -100,7 +100,7 @@ class Node:
         self.batches.append(batch)
 
     def propose(self, command: Command, token: object = None) -> None:
-        self.replica.propose(command, token, self.monotonic_ms)
+        self.replica.propose(command, token, estimate_size(command), self.monotonic_ms)
 
     def step(self) -> Effects:
         """Run one step and execute all of its effects except the fsync."""

@@ -24,7 +24,7 @@ from durable_streams_cluster.replica.read_barrier import ReadBarrier, ReadBarrie
 from durable_streams_cluster.replica.replica import Replica
 from durable_streams_cluster.storage.codecs import Origin, Proposal, encode_proposals
 from durable_streams_cluster.storage.memory import MemoryKv
-from durable_streams_cluster.streams.commands import Delete, RenewLease, consumes_disk_space
+from durable_streams_cluster.streams.commands import Command, Delete, RenewLease, consumes_disk_space, estimate_size
 from tests.cluster.replica.harness import Policy, append, create, step
 from tests.cluster.replica.three_replicas import ReplicaCluster
 
@@ -48,6 +48,9 @@ class Follower:
         self.leader_last = Index(0)
         self.replica.deliver(LEADER, [Heartbeat(TERM, Index(0), 0)])
         self.step()
+
+    def propose(self, command: Command, token: object) -> None:
+        self.replica.propose(command, token, estimate_size(command), 0)
 
     def step(self) -> Effects:
         effects = step(self.replica, Now(0, 0))
@@ -84,11 +87,11 @@ def summarize_rejections(rejections: list[ForwardRejection]) -> list[tuple[Rejec
 
 def test_retransmits_dropped_write_while_later_writes_complete() -> None:
     follower = Follower()
-    follower.replica.propose(Delete("dropped"), "dropped", 0)
+    follower.propose(Delete("dropped"), "dropped")
     (dropped,) = forwarded(follower.step())
     resent: list[Proposal] = []
     for number in range(2 * RETRANSMIT_TICKS):
-        follower.replica.propose(Delete(f"{number}"), number, 0)
+        follower.propose(Delete(f"{number}"), number)
         (other,) = (item for item in forwarded(follower.step()) if item != dropped)
         follower.commit(other)
         resent += forwarded(follower.tick())
@@ -100,7 +103,7 @@ def test_retransmits_dropped_write_while_later_writes_complete() -> None:
 def test_does_not_retransmit_before_applying_leader_log() -> None:
     """With slow disks, retransmitting writes that are already in the log would add load and delay later writes."""
     follower = Follower()
-    follower.replica.propose(Delete("s"), "mine", 0)
+    follower.propose(Delete("s"), "mine")
     (proposal,) = forwarded(follower.step())
     follower.leader_last = Index(3)
     for _ in range(5 * RETRANSMIT_TICKS):
@@ -113,7 +116,7 @@ def test_does_not_retransmit_before_applying_leader_log() -> None:
 
 def test_large_write_gets_longer_retransmit_timeout() -> None:
     follower = Follower()
-    follower.replica.propose(append("s", bytes(16 * MIB)), "large", 0)
+    follower.propose(append("s", bytes(16 * MIB)), "large")
     assert forwarded(follower.step())
     for _ in range(RETRANSMIT_TICKS + 16 * MIB // BYTES_PER_TICK):
         assert not forwarded(follower.tick())
@@ -269,7 +272,7 @@ def test_late_rejection_from_old_leader_does_not_reorder_writes() -> None:
     """
     follower = Follower()
     for name in ("first", "second"):
-        follower.replica.propose(append("s", name.encode()), name, 0)
+        follower.propose(append("s", name.encode()), name)
         follower.step()
     follower.replica.deliver(NEXT, [Heartbeat(Term(2), Index(0), 0)])
     assert len(forwarded(follower.step())) == 2
@@ -293,7 +296,7 @@ def test_retransmits_read_index_request_while_writes_complete() -> None:
     requests = [item for item in follower.step().outbox if isinstance(item.message, ReadIndexRequest)]
     assert len(requests) == 1
     for number in range(2 * RETRANSMIT_TICKS):
-        follower.replica.propose(Delete(f"{number}"), number, 0)
+        follower.propose(Delete(f"{number}"), number)
         follower.commit(forwarded(follower.step())[-1])
         resent_requests = [
             item.message for item in follower.tick().outbox if isinstance(item.message, ReadIndexRequest)
@@ -311,7 +314,7 @@ def test_large_write_is_forwarded_alone() -> None:
     follower = Follower()
     commands = [append("s", bytes(size)) for size in (10, 20, 2 * MIB, 3 * MIB, 30, 40)]
     for number, command in enumerate(commands):
-        follower.replica.propose(command, number, 0)
+        follower.propose(command, number)
     sent = []
     while batch := forwarded(follower.step()):
         sent.append([item.command for item in batch])
@@ -323,7 +326,7 @@ def test_large_write_is_forwarded_alone() -> None:
 
 def test_ignores_responses_to_previous_run() -> None:
     follower = Follower()
-    follower.replica.propose(Delete("s"), "mine", 0)
+    follower.propose(Delete("s"), "mine")
     follower.replica.read(ReadBarrier("read", 0))
     sent = follower.step().outbox
     (request,) = (item.message for item in sent if isinstance(item.message, ReadIndexRequest))
