@@ -85,8 +85,8 @@ nodes:
       # -- Memory request. Allow `memory-budget` (512MiB) plus 90 MiB, plus 24 KiB per live reader (64 KiB with TLS).
       memory: 1Gi
     limits:
-      # -- Memory limit.
-      memory: 1Gi
+      # -- Memory limit. It should cover the ceiling that `durable-streams config check` prints.
+      memory: 3Gi
   persistence:
     # -- Size of each node's volume. An upgrade cannot change it; see docs/operations/kubernetes.md.
     size: 20Gi
@@ -202,8 +202,8 @@ gateway:
       # -- Memory request. Allow `memory-budget` (256MiB) plus 90 MiB, plus 24 KiB per live reader (64 KiB with TLS).
       memory: 768Mi
     limits:
-      # -- Memory limit.
-      memory: 768Mi
+      # -- Memory limit. It should cover the ceiling that `durable-streams config check-gateway` prints.
+      memory: 2Gi
   autoscaling:
     # -- Create a HorizontalPodAutoscaler for the gateways.
     enabled: false

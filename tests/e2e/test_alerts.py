@@ -64,6 +64,7 @@ def healthy_series() -> list[dict[str, str]]:
             series("bucket_sweep_age_seconds", f"1.8e9+0x8 50000+0x{SAMPLES_PER_HOUR - 9}", pod=pod),
             series("bucket_sweep_interval_seconds", constant(43_200), pod=pod),
             series("bucket_inherited_objects", constant(0), pod=pod),
+            series("limit_rejections_total", counter(1), pod=pod, limit="write_bytes"),
             series("raft_is_voter", constant(1), pod=pod),
             series("raft_is_leader", constant(int(pod == "s-0")), pod=pod),
             series("raft_voters", constant(3), pod=pod),
@@ -142,7 +143,9 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     ),
     "DurableStreamsDiskFull": faulty_series(series("follower_disk_full", constant(1), pod="s-1")),
     "DurableStreamsHighErrorRate": faulty_series(series("http_requests_total", counter(900), pod="s-1", status="503")),
-    "DurableStreamsOverloaded": faulty_series(series("http_requests_total", counter(5000), pod="s-1", status="429")),
+    "DurableStreamsOverloaded": faulty_series(
+        series("limit_rejections_total", counter(5000), pod="s-1", limit="write_bytes")
+    ),
     "DurableStreamsHighEventLoopLag": faulty_series(*histogram("event_loop_lag_seconds", "s-1", slow=5)),
     "DurableStreamsClockSkew": faulty_series(series("wall_clock_untrusted", constant(1), pod="s-1")),
     "DurableStreamsCertificateExpiring": faulty_series(

@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import MAX_FINAL_MESSAGE_BYTES, MAX_LEASE_MS, MIN_LEASE_MS
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.grpc_api import codec as wire
 from durable_streams_cluster.grpc_api.errors import encode_error
 from durable_streams_cluster.grpc_api.fields import decode_request
@@ -31,7 +32,7 @@ def check_write_batch(data: bytes) -> None:
         try:
             _check_request(request)
         except BadRequest as error:
-            error_message = encode_error(error)
+            error_message = encode_error(error, LimitRegistry())
             assert error_message.code
             assert error_message.message
 

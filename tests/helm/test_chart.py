@@ -19,6 +19,7 @@ from durable_streams_client.postgres.config_file import parse_config
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.environment import unknown_env_warnings
 from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.memory_plan import plan_memory
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from tests.helm import tools
@@ -172,6 +173,24 @@ def test_rendered_configs_load() -> None:
         for manifest in gateways:
             gateway = GatewayConfig.load({}, secret_environment(objects), manifest["data"]["durable-streams.toml"])
             assert all(warning.startswith("cors-origins: ") for warning in gateway.warnings)
+
+
+def test_memory_limits_cover_the_ceiling() -> None:
+    for values in VALUES:
+        objects = render(values=values)
+        for stateful_set in find_all(objects, "StatefulSet"):
+            config = load_node_config(objects, stateful_set)
+            assert plan_memory(config).ceiling_bytes <= memory_limit_bytes(stateful_set), values
+        for deployment in find_all(objects, "Deployment"):
+            if "gateway" in (name := deployment["metadata"]["name"]):
+                file_text = find_one(objects, "ConfigMap", name)["data"]["durable-streams.toml"]
+                gateway = GatewayConfig.load({}, secret_environment(objects), file_text)
+                assert plan_memory(gateway).ceiling_bytes <= memory_limit_bytes(deployment), values
+
+
+def memory_limit_bytes(workload: Object) -> int:
+    quantity = workload["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
+    return int(quantity[:-2]) * {"Mi": 1 << 20, "Gi": 1 << 30}[quantity[-2:]]
 
 
 def test_renders_numbers_as_toml_integers(tmp_path: Path) -> None:

@@ -3,7 +3,8 @@
 from random import Random
 from typing import Any
 
-from durable_streams_cluster.cold_tier import sweeper, tier, uploader
+from durable_streams_cluster.cold_tier import sweeper, uploader
+from durable_streams_cluster.common import limits
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.features.state import compactor as state_compactor
 from durable_streams_cluster.features.subscriptions import compactor, leases
@@ -70,7 +71,7 @@ PACKING_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
 )
 """The same for the seeds that pack."""
 BUCKET_KNOBS: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
-    (tier, "MAX_OBJECT_BYTES", (1_000, 5_000, 1 << 20)),
+    (limits, "MAX_COLD_OBJECT_BYTES", (1_000, 5_000, 1 << 20)),
     (uploader, "MAX_RETRY_DELAY_S", (1, 8)),
     (sweeper, "MIN_FORGET_DELAY_MS", (0,)),
     (cold_reader, "MAX_GAP_BYTES", (0, 1 << 18)),

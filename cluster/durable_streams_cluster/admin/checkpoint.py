@@ -20,6 +20,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.cold_tier.uploader import parse_object_number
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.driver.driver import Driver
 from durable_streams_cluster.raft import FEATURE_LEVEL
@@ -67,6 +68,7 @@ class CheckpointService:
         self._bucket = bucket
         self._is_busy = False
         self._cleanup_task: asyncio.Future[None] | None = None
+        driver.group.metrics.limit_registry.register(Limit.BACKUPS, lambda: Usage(self._is_busy, 1))
 
     async def serve(self, read: ReadFn, send: SendFn) -> None:
         """Create a checkpoint, send its manifest, and then send the files that the client requests.
@@ -83,7 +85,7 @@ class CheckpointService:
             # A final backup follows its preliminary one at once, and is incremental only on the same node.
             await asyncio.shield(self._cleanup_task)
         if self._is_busy:
-            raise Overloaded("a backup is already in progress on this node; try another node", 60)
+            raise Overloaded(Limit.BACKUPS, "a backup is already in progress on this node; try another node", 60)
         self._is_busy = True
         create_task: asyncio.Future[_Checkpoint] | None = None
         try:

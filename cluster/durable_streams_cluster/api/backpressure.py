@@ -16,6 +16,7 @@ from durable_streams_cluster.api.interface import Page
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit, Usage
 
 RESERVE_SHARE_DIVISOR = 8
 """A principal may exceed the budget while its unsent bytes are at most 1/N of the budget."""
@@ -31,6 +32,10 @@ class ResponseBudget:
         self.unsent_bytes = 0
         """The bytes that are buffered for all clients."""
         self._unsent_by_principal: dict[str, int] = {}
+
+    def measure(self) -> Usage:
+        """Return the unsent bytes and their budget."""
+        return Usage(self.unsent_bytes, self._limits.max_unsent_bytes)
 
     def charge(self, principal: str | None, change: int) -> None:
         """Count bytes that were buffered for a principal, or, if ``change`` is negative, sent or dropped."""
@@ -99,7 +104,7 @@ class ResponseBudget:
     def check(self, size: int) -> None:
         """Raise Overloaded unless ``size`` bytes may be sent now."""
         if not self.can_send(size):
-            raise Overloaded("too many response bytes are buffered for slow readers; retry the read later")
+            raise Overloaded(Limit.RESPONSE_BYTES)
 
     def admit(self, page: Page) -> Page:
         """Return the page if it may be sent now; otherwise raise Overloaded."""

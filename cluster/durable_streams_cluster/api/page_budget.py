@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, suppress
 
 from durable_streams_cluster.api.interface import Page, ReadRejected
 from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.named_limits import Limit, Usage, fullest
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, SIZE_CLASSES, WorkQueue, size_class
 from durable_streams_cluster.streams.view import Record, estimate_memory
 
@@ -35,6 +36,10 @@ class PageBudget:
         """The memory of the pages that are held or being loaded."""
         return sum(share.held_bytes for share in self._shares)
 
+    def measure(self) -> Usage:
+        """Return the usage of the fullest size class."""
+        return fullest(Usage(share.held_bytes, share.max_bytes) for share in self._shares)
+
     @asynccontextmanager
     async def reserve(self, size_bytes: int) -> AsyncIterator[None]:
         """Wait until a page of ``size_bytes`` may be loaded. Load it and call ``charge`` inside the context.
@@ -51,7 +56,7 @@ class PageBudget:
                 finally:
                     share.release(size_bytes)
         except TimeoutError:
-            raise Overloaded("too many large reads are in progress; retry later, or raise memory-budget") from None
+            raise Overloaded(Limit.PAGE_BYTES) from None
 
     async def fetch(self, read: Callable[[], Awaitable[Page | ReadRejected]]) -> Page | ReadRejected:
         """Return the result of a read from another process, whose size is not known in advance.
@@ -83,12 +88,12 @@ class _Share:
 
     def __init__(self, max_bytes: int) -> None:
         self.held_bytes = 0
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         self._released = asyncio.Event()
 
     @property
     def is_full(self) -> bool:
-        return self.held_bytes > self._max_bytes
+        return self.held_bytes > self.max_bytes
 
     async def acquire(self, size_bytes: int) -> None:
         while self.is_full:

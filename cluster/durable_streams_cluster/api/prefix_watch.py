@@ -16,12 +16,11 @@ from durable_streams_cluster.api.interface import PrefixShard, StreamInfo, Strea
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import ClusterError, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
-from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 
 MAX_PREFIX_STREAMS = 10_000
 """Maximum number of streams that one watch remembers."""
-MAX_KNOWN_BYTES = 64 * MIB
-"""Maximum memory for the streams that are tracked on one listener. It fits 90,000 paths of 60 bytes."""
 LISTING_PAGE_STREAMS = 100
 """The page size of a listing. It is small, because the watch holds a page while it waits for a slow client."""
 RETRY_DELAY_S = 1.0
@@ -55,9 +54,9 @@ PrefixEvent = StreamCreated | StreamDeleted | Listed | Interrupted
 Emit = Callable[[PrefixEvent], Awaitable[None]]
 
 
-def create_known_streams_limit() -> FairCapacity:
+def create_known_streams_limit(limits: Limits, registry: LimitRegistry) -> FairCapacity:
     """Return a limit in bytes. Each listener has one, and passes it to every ``PrefixWatch``."""
-    return FairCapacity(MAX_KNOWN_BYTES, "too many streams are being followed in this process")
+    return FairCapacity(Limit.FOLLOWED_STREAM_BYTES, limits.shares.followed_stream_bytes, registry)
 
 
 def estimate_known_bytes(paths: Iterable[str]) -> int:

@@ -6,21 +6,20 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.validation import validate_write_command
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import URGENT_HEADROOM, Limits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.streams.commands import Append, WriteCommand, estimate_size
 
 
 class WriteShares:
     """A filter in front of admission control, which keeps one principal from using up its limits."""
 
-    def __init__(self, limits: Limits, submit: Callable[[WriteCommand], WriteFuture]) -> None:
+    def __init__(self, limits: Limits, registry: LimitRegistry, submit: Callable[[WriteCommand], WriteFuture]) -> None:
         self._submit = submit
-        self._bytes = FairCapacity(limits.max_inflight_bytes, "too many bytes are in flight; nothing was stored")
+        self._bytes = FairCapacity(Limit.WRITE_BYTES, limits.max_inflight_bytes, registry)
         self._min_cost_bytes = limits.max_inflight_bytes // limits.max_pending_proposals
         """The least that a write is charged, so that a share of the bytes is also a share of the number of writes."""
-        self._heartbeats = FairCapacity(
-            (URGENT_HEADROOM - 1) * limits.max_pending_proposals,
-            "too many heartbeats are in flight; nothing was stored",
-        )
+        max_heartbeats = (URGENT_HEADROOM - 1) * limits.max_pending_proposals
+        self._heartbeats = FairCapacity(Limit.HEARTBEATS, max_heartbeats, registry)
 
     def submit(self, command: WriteCommand) -> WriteFuture:
         """Submit a write, and charge it to the current principal until it has a result. Raises Overloaded."""

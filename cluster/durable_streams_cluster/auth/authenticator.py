@@ -5,6 +5,7 @@ Results are cached until the token expires, the policy changes or tokens of the 
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from functools import partial
 from hashlib import sha256
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -28,6 +29,7 @@ from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, Revocatio
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unauthenticated
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage, fullest
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.scopes import OPERATOR_SUBJECT
@@ -91,6 +93,15 @@ class Authenticator:
     def limits_for(self, owner: str) -> PrincipalLimits:
         """Return the limits that apply to the owner of a stream."""
         return self._policy.limits_for(owner)
+
+    def register_limits(self, registry: LimitRegistry) -> None:
+        """Register the limits per principal. Each reports the principal that is closest to it."""
+        for limit in (Limit.REQUEST_RATE, Limit.APPEND_RATE, Limit.LIVE_READS):
+            registry.register(limit, partial(self._measure, limit))
+
+    def _measure(self, limit: Limit) -> Usage:
+        now_ms = self._clock.monotonic_ms()
+        return fullest(limiter.measure(limit, now_ms) for limiter in self._rate_limiters.values())
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the size of the revocation list, and usage counters by auth-file entry."""

@@ -11,6 +11,7 @@ from math import ceil
 import msgspec
 
 from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.named_limits import Limit, Usage
 
 BURST_S = 1.0
 """Capacity of a token bucket, in seconds of its rate."""
@@ -46,10 +47,10 @@ class RateLimiter:
 
     def __init__(self, limits: PrincipalLimits, now_ms: int) -> None:
         self.limits = limits
-        self._requests = _TokenBucket(limits.requests_per_second, "requests", now_ms)
-        self._heartbeats = _TokenBucket(limits.requests_per_second, "lease heartbeats", now_ms)
+        self._requests = _TokenBucket(Limit.REQUEST_RATE, limits.requests_per_second, "requests", now_ms)
+        self._heartbeats = _TokenBucket(Limit.REQUEST_RATE, limits.requests_per_second, "lease heartbeats", now_ms)
         """A separate allowance, so that a principal's other requests cannot make its writer leases expire."""
-        self._bytes = _TokenBucket(limits.append_bytes_per_second, "append bytes", now_ms)
+        self._bytes = _TokenBucket(Limit.APPEND_RATE, limits.append_bytes_per_second, "append bytes", now_ms)
         self.live_reads = 0
         """The number of open live reads."""
 
@@ -79,6 +80,16 @@ class RateLimiter:
         """Return whether all rate limits have refilled, so that a new limiter would allow no more than this one."""
         return all(bucket.is_full(now_ms) for bucket in (self._requests, self._heartbeats, self._bytes))
 
+    def measure(self, limit: Limit, now_ms: int) -> Usage:
+        """Return the usage of one of the principal's limits. That of a rate is the allowance that has not refilled."""
+        if limit is Limit.REQUEST_RATE:
+            return self._requests.measure(now_ms)
+        if limit is Limit.APPEND_RATE:
+            return self._bytes.measure(now_ms)
+        if self.limits.live_reads is None:
+            return Usage(0, 0)
+        return Usage(self.live_reads, self.limits.live_reads)
+
     @contextmanager
     def live_read(self) -> Iterator[None]:
         """Count the block as an open live read.
@@ -88,7 +99,7 @@ class RateLimiter:
         """
         limit = self.limits.live_reads
         if limit is not None and self.live_reads >= limit:
-            raise Overloaded(f"too many concurrent live reads: the limit is {limit}", 5)
+            raise Overloaded(Limit.LIVE_READS, f"too many concurrent live reads: the limit is {limit}", 5)
         self.live_reads += 1
         try:
             yield
@@ -97,7 +108,8 @@ class RateLimiter:
 
 
 class _TokenBucket:
-    def __init__(self, per_second: float | None, unit: str, now_ms: int) -> None:
+    def __init__(self, limit: Limit, per_second: float | None, unit: str, now_ms: int) -> None:
+        self._limit = limit
         self._per_second = per_second
         self._unit = unit
         self._tokens = (per_second or 0.0) * BURST_S
@@ -111,11 +123,16 @@ class _TokenBucket:
         self._last_refill_ms = now_ms
         if self._tokens <= 0:
             wait_s = ceil(-self._tokens / self._per_second) or 1
-            raise Overloaded(f"rate limit exceeded: {self._per_second:g} {self._unit} per second", wait_s)
+            raise Overloaded(self._limit, f"rate limit exceeded: {self._per_second:g} {self._unit} per second", wait_s)
 
     def is_full(self, now_ms: int) -> bool:
+        return not self.measure(now_ms).used
+
+    def measure(self, now_ms: int) -> Usage:
         per_second = self._per_second or 0.0
-        return self._tokens + (now_ms - self._last_refill_ms) * per_second / 1000 >= per_second * BURST_S
+        capacity = per_second * BURST_S
+        tokens = self._tokens + (now_ms - self._last_refill_ms) * per_second / 1000
+        return Usage(max(capacity - tokens, 0.0), capacity)
 
     def consume(self, amount: int) -> None:
         if self._per_second is not None:

@@ -9,12 +9,14 @@ from durable_streams_cluster.cli.serve import add_node_options, load_node_config
 from durable_streams_cluster.cli.settings import EPILOG, add_settings, load_config
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.memory_plan import plan_memory
 from durable_streams_cluster.config.node import Config
 
 _NODE_DESCRIPTION = """\
 Check a node's settings, auth file, TLS files, data directory and bucket as serve does, and print the effective
-configuration as TOML, with the source of each value. Run it on the node's machine, as the node's user. The node may be
-running. It does not open the store, bind ports or contact other nodes. It writes only a temporary object to the bucket.
+configuration as TOML, with the source of each value and the memory that the node needs. Run it on the node's machine,
+as the node's user. The node may be running. It does not open the store, bind ports or contact other nodes. It writes
+only a temporary object to the bucket.
 """
 _NODE_EXAMPLES = """\
 examples:
@@ -24,7 +26,7 @@ examples:
 """
 _GATEWAY_DESCRIPTION = """\
 Check a gateway's settings, auth file and TLS files as the gateway does, and print the effective configuration as TOML,
-with the source of each value. It does not bind ports or contact the nodes.
+with the source of each value and the memory that the gateway needs. It does not bind ports or contact the nodes.
 """
 _GATEWAY_EXAMPLES = """\
 examples:
@@ -64,6 +66,7 @@ def _check(config: Config | GatewayConfig) -> int:
     except StorageError as error:
         return report(str(error), EXIT_FAULT)
     sys.stdout.write(config.values.to_toml())
+    sys.stdout.write("\n" + plan_memory(config).to_comments())
     return EXIT_OK
 
 

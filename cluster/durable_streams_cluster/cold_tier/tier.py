@@ -10,7 +10,6 @@ from durable_streams_cluster.cold_tier.ownership import Placement, PrefixOwner
 from durable_streams_cluster.cold_tier.sweeper import Sweeper
 from durable_streams_cluster.cold_tier.uploader import Uploader
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
-from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
@@ -25,9 +24,6 @@ from durable_streams_proto.v1.peer_pb2 import BucketStatus
 
 log = logging.getLogger(__name__)
 
-MAX_OBJECT_BYTES = 32 * MIB
-OBJECT_BUDGET_DIVISOR = 32
-"""An object may take 1/N of the memory budget. An upload needs twice that, and a sweep three times."""
 MAX_DELETION_DELAY_S = 24 * 3600.0
 """Time for which a retired object stays in the bucket, for running backups and lagging replicas."""
 DELETION_DELAY_FRACTION = 1 / 4
@@ -60,8 +56,7 @@ class ColdTier:
         # On a low disk, appends depend on the space that uploads free. Mere reads must not slow those down.
         pacer = self._pacer = Pacer(group.metrics, is_urgent=lambda: group.disk_pressure > DiskPressure.NORMAL)
         owner = self._owner = PrefixOwner(group, bucket, config.bucket, cluster, placement, rng)
-        object_bytes = min(MAX_OBJECT_BYTES, config.limits.memory_budget // OBJECT_BUDGET_DIVISOR)
-        uploader = self.uploader = Uploader(group, bucket, owner, pacer, rng, object_bytes)
+        uploader = self.uploader = Uploader(group, bucket, owner, pacer, rng, config.limits.shares.cold_object_bytes)
         sweeper = self.sweeper = Sweeper(
             group=group,
             bucket=bucket,

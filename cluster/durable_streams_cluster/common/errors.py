@@ -3,7 +3,7 @@
 A command that the stream state machine rejects produces an ``Outcome``, never an exception. ::
 
     ClusterError
-    ├── Overloaded        retryable        too many bytes are in flight, or the store is stalled
+    ├── Overloaded        retryable        a named limit on load has been reached
     ├── OverQuota                          the write would exceed the owner's quota
     ├── StorageFull       retryable        the disk is almost full
     ├── Unavailable       retryable        there is no leader, or this node is starting
@@ -20,6 +20,8 @@ A command that the stream state machine rejects produces an ``Outcome``, never a
     │   └── DiskUnresponsive               the store cannot be closed because the disk is unresponsive
     └── ConfigError                        a setting is invalid (exit code 2)
 """
+
+from durable_streams_cluster.common.named_limits import Limit, LimitGroup
 
 SPLIT_ADVICE = "To add shards, use admin backup create --final and admin restore --split-into"
 """The advice in each error about a shard count that differs from that of the stored data."""
@@ -41,13 +43,18 @@ class Overloaded(ClusterError):
     """Backpressure: the request was rejected before anything was stored.
 
     Attributes:
+        limit: The limit that has been reached. The message ends with its name.
+        problem: The message without that name. The default is derived from the limit's description.
         retry_after_s: How long the client should wait before it retries.
     """
 
     retryable = True
 
-    def __init__(self, message: str, retry_after_s: int = 1) -> None:
-        super().__init__(message)
+    def __init__(self, limit: Limit, problem: str = "", retry_after_s: int = 1) -> None:
+        advice = "nothing was stored" if limit.group is LimitGroup.WRITES else "retry later"
+        self.problem = problem or f"too many {limit.description}; {advice}"
+        super().__init__(f"{self.problem} (limit: {limit.label})")
+        self.limit = limit
         self.retry_after_s = retry_after_s
 
 

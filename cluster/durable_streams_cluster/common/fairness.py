@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 
 MAX_SHARE = 3 / 4
 """The fraction that one principal may use of the capacity that the other principals leave free."""
@@ -25,15 +26,18 @@ class FairCapacity:
     request could never succeed.
 
     Attributes:
-        used: The amount that all principals hold together.
+        limit: The name of the limit.
+        capacity: The amount that all principals may hold together.
+        used: The amount that they hold.
     """
 
-    def __init__(self, capacity: int, message: str) -> None:
-        """Create the limit. ``message`` is the text of the error that reports its exhaustion."""
-        self._capacity = capacity
-        self._message = message
-        self._used_by: dict[str, int] = {}
+    def __init__(self, limit: Limit, capacity: int, registry: LimitRegistry) -> None:
+        self.limit = limit
+        self.capacity = capacity
         self.used = 0
+        self._used_by: dict[str, int] = {}
+        self._resources_in_use = registry.resources_in_use
+        registry.declare(limit, capacity)
 
     def reserve(self, principal: str | None, amount: int = 1, *, held: int = 0) -> None:
         """Reserve an amount, which the caller must release. ``held`` is what the same request has reserved already.
@@ -41,18 +45,28 @@ class FairCapacity:
         Raises:
             Overloaded: The amount exceeds the capacity or the principal's share.
         """
-        if self.used > held and self.used + amount > self._capacity:
-            raise Overloaded(self._message)
+        if self.used > held and self.used + amount > self.capacity:
+            raise Overloaded(self.limit)
         if principal is not None and amount:
             own = self._used_by.get(principal, 0)
-            if own > held and own + amount > MAX_SHARE * (self._capacity - (self.used - own)):
-                raise Overloaded(f"this principal has used up its share, so send less at once: {self._message}")
-            self._used_by[principal] = own + amount
+            if own > held and own + amount > MAX_SHARE * (self.capacity - (self.used - own)):
+                problem = Overloaded(self.limit).problem
+                raise Overloaded(self.limit, f"this principal has used up its share, so send less at once: {problem}")
+        self.charge(principal, amount)
+
+    def charge(self, principal: str | None, amount: int = 1) -> None:
+        """Reserve an amount even if it exceeds the limit, for work that has been admitted already."""
+        if principal is not None and amount:
+            self._used_by[principal] = self._used_by.get(principal, 0) + amount
+        if not self.used:
+            self._resources_in_use.add(self)
         self.used += amount
 
     def release(self, principal: str | None, amount: int = 1) -> None:
         """Return an amount that the principal has reserved."""
         self.used -= amount
+        if not self.used:
+            self._resources_in_use.discard(self)
         if principal is not None and amount:
             self._used_by[principal] -= amount
             if not self._used_by[principal]:

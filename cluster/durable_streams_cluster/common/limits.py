@@ -68,22 +68,51 @@ MIN_MEMORY_BUDGET = 64 * MIB
 MIN_FLUSH_BYTES = 4 * MIB
 MAX_FLUSH_BYTES = 128 * MIB
 """Bounds on the memtable size that triggers a flush."""
+MAX_COLD_OBJECT_BYTES = 32 * MIB
+"""Upper bound on the size of an object in the bucket, unless it holds a single larger append."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryShares:
-    """The division of the memory budget.
+    """The share of the memory budget that each component gets, in bytes.
 
-    A quarter goes to RocksDB's block cache. Memtables use up to four times ``flush_bytes``: two are being flushed, and
-    the active one may grow to twice its size meanwhile, at which point ``storage.rocksdb.store`` rejects writes. Each
-    byte in flight is held up to three times: in the request body, the log entry and the stream data. The remainder
-    covers caches of decoded and encoded data, the pages that requests hold (``api.page_budget``), and responses that
-    clients have not read yet.
+    The first three shares, which a node fills under ordinary load, add up to five sixths of the budget. The others are
+    rarely full at the same time. ``config.memory_plan`` adds them all up to the ceiling.
     """
 
     cache_bytes: int
+    """RocksDB's block cache."""
     flush_bytes: int
+    """The size at which a memtable is flushed. Memtables use up to four times this size.
+
+    Two are being flushed, and the active one may grow to twice its size meanwhile. The store then rejects writes.
+    """
     inflight_bytes: int
+    """The writes in flight. Each byte is held up to three times: in the request, the log entry and the stream data."""
+    unsent_bytes: int
+    """The responses that clients have not read yet."""
+    page_bytes: int
+    """The pages of each size class that requests hold."""
+    page_cache_bytes: int
+    """The cached pages. They also count against ``page_bytes``, so this share must be smaller."""
+    tail_cache_bytes: int
+    """The recent data of the streams that a router follows on all other shards."""
+    inherited_bytes: int
+    """The records that unfinished pages have fetched from other shards."""
+    cold_block_bytes: int
+    """The blocks that were downloaded from the bucket. Under load, they use up to twice this size."""
+    cold_object_bytes: int
+    """The size of an object in the bucket. An upload needs twice this size, and a sweep three times."""
+    unfinished_grpc_bytes: int
+    """The gRPC messages that have not arrived completely. ``GrpcLimits`` raises it to the size of two messages."""
+    open_call_bytes: int
+    """The requests that open gRPC calls hold."""
+    followed_stream_bytes: int
+    """The streams that multiplexed reads track, and separately those of ``WatchPrefix`` calls."""
+    awareness_bytes: int
+    """The retained Yjs awareness updates."""
+    state_index_bytes: int
+    """The index of one state compaction, at 32 bytes per changed row. More rows need several compactions."""
 
     @classmethod
     def from_budget(cls, budget: int) -> "MemoryShares":
@@ -92,6 +121,18 @@ class MemoryShares:
             cache_bytes=budget // 4,
             flush_bytes=min(max(budget // 12, MIN_FLUSH_BYTES), MAX_FLUSH_BYTES),
             inflight_bytes=min(budget // 12, MAX_INFLIGHT_BYTES),
+            unsent_bytes=budget // 16,
+            page_bytes=budget // 16,
+            page_cache_bytes=budget // 24,
+            tail_cache_bytes=budget // 8,
+            inherited_bytes=budget // 8,
+            cold_block_bytes=budget // 24,
+            cold_object_bytes=min(budget // 32, MAX_COLD_OBJECT_BYTES),
+            unfinished_grpc_bytes=budget // 8,
+            open_call_bytes=budget // 16,
+            followed_stream_bytes=budget // 16,
+            awareness_bytes=budget // 16,
+            state_index_bytes=budget // 8,
         )
 
     @staticmethod
@@ -99,6 +140,8 @@ class MemoryShares:
         """Return the smallest budget that allows an append of ``append_bytes`` bytes to be in flight."""
         return max(12 * append_bytes, MIN_MEMORY_BUDGET)
 
+
+_DEFAULT_SHARES = MemoryShares.from_budget(DEFAULT_MEMORY_BUDGET)
 
 RESERVED_PREFIX = "__ds/"
 """Path prefix of internal streams, which clients cannot access (PROTOCOL 6)."""
@@ -202,7 +245,7 @@ class Limits:
     """Limit of the HTTP listener. It is lowered if the file descriptor limit requires it; see ``FilePlan``."""
     max_unauthenticated_connections: int = 0
     """Maximum number of connections without credentials. 0 selects an eighth; see ``UnauthenticatedLimits``."""
-    max_inflight_bytes: int = MemoryShares.from_budget(DEFAULT_MEMORY_BUDGET).inflight_bytes
+    max_inflight_bytes: int = _DEFAULT_SHARES.inflight_bytes
     max_pending_proposals: int = 20_000
     # Reads.
     max_read_bytes: int = MIB
@@ -216,7 +259,7 @@ class Limits:
     """A client that reads nothing of its response for this long is disconnected."""
     min_reader_bytes_per_s: int = 1024
     """A client with pending data is disconnected if it averages fewer bytes per second over ``write_timeout_s``."""
-    max_unsent_bytes: int = DEFAULT_MEMORY_BUDGET // 16
+    max_unsent_bytes: int = _DEFAULT_SHARES.unsent_bytes
     """Budget for response bytes that clients have not read yet. Above half of it, backpressure applies: reads
     return less data, and HTTP clients that read nothing for one second are disconnected."""
     backpressure_read_bytes: int = 64 * KIB
@@ -226,7 +269,7 @@ class Limits:
     kernel memory that no budget accounts for."""
     # Storage.
     memory_budget: int = DEFAULT_MEMORY_BUDGET
-    """Budget for the block cache, the memtables and bytes in flight; see ``MemoryShares``."""
+    """The memory that ``shares`` divides."""
     proposal_timeout_s: float = 15.0
     """A proposal with no result after this long (hung disk, no leader) fails with an unknown outcome.
 
@@ -252,6 +295,11 @@ class Limits:
         assert self.sse_keepalive_s <= 15.0, "SSE keep-alives must be at most 15 s apart"
         assert self.long_poll_timeout_s > 0
         assert self.sse_lifetime_s > 0
+
+    @property
+    def shares(self) -> MemoryShares:
+        """The division of the memory budget."""
+        return MemoryShares.from_budget(self.memory_budget)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -317,7 +365,7 @@ class DiskPlan:
         reserve = limits.disk_reserve or min(DISK_RESERVE_BYTES, disk_size // 8)
         # All stores on a disk see the same free space. Each keeps the whole reserve free, but uses only its share.
         share = reserve // limits.stores_per_disk
-        flush_bytes = max(MIB, min(MemoryShares.from_budget(limits.memory_budget).flush_bytes, share // 8))
+        flush_bytes = max(MIB, min(limits.shares.flush_bytes, share // 8))
         inflight = min(limits.max_inflight_bytes, max(limits.max_append_bytes, share // 8))
         unflushed = 4 * flush_bytes + 2 * inflight
         return cls(reserve, flush_bytes, inflight, min(unflushed + 16 * MIB, disk_size // 4 // limits.stores_per_disk))
@@ -378,8 +426,10 @@ class GrpcLimits:
     calls over one connection, and excess calls must be rejected instead of being queued silently by HTTP/2."""
     unauthenticated_calls: int = 500
     """Concurrent calls without credentials, not counting the first one of each connection."""
-    unfinished_bytes: int = 128 * MIB
-    """Total memory for request messages that have not arrived completely, and separately for those of open calls."""
+    unfinished_bytes: int = _DEFAULT_SHARES.unfinished_grpc_bytes
+    """Total memory for request messages that have not arrived completely."""
+    open_call_bytes: int = _DEFAULT_SHARES.open_call_bytes
+    """Total memory for the requests that open calls hold."""
     keepalive_s: float = 10.0
     keepalive_timeout_s: float = 10.0
     """Keepalive, as in ``PeerLimits`` but longer: clients may be remote, and a dead client blocks nothing."""
@@ -390,7 +440,13 @@ class GrpcLimits:
     @classmethod
     def from_limits(cls, limits: Limits) -> "GrpcLimits":
         """Derive the gRPC limits from a node's limits."""
-        return cls(max(limits.max_append_bytes, MIB) + 64 * KIB, grpc_connections(limits.max_connections))
+        message_bytes = max(limits.max_append_bytes, MIB) + 64 * KIB
+        return cls(
+            message_bytes=message_bytes,
+            connections=grpc_connections(limits.max_connections),
+            unfinished_bytes=max(limits.shares.unfinished_grpc_bytes, 2 * message_bytes),
+            open_call_bytes=limits.shares.open_call_bytes,
+        )
 
 
 @dataclass(frozen=True, slots=True)

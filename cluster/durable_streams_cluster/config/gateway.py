@@ -44,7 +44,7 @@ class _GatewayLimitSettings(LimitSettings):
         "memory-budget",
         SIZE,
         "256MiB",
-        "memory for in-flight requests and cached pages; the process needs about 90 MiB more",
+        "memory that is divided among the caches and requests; `config check` prints what the process needs in total",
     )
 
 

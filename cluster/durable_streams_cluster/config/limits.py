@@ -38,7 +38,7 @@ class LimitSettings:
         "memory-budget",
         SIZE,
         "512MiB",
-        "memory for the block cache, memtables and in-flight requests; the process needs about 90 MiB more",
+        "memory that is divided among the caches and requests; `config check` prints what the process needs in total",
     )
     max_connections: int = LIMITS.setting(
         "max-connections",
@@ -70,7 +70,8 @@ class LimitSettings:
             values.reject("max-catch-up-bytes", f"{self.max_catch_up_bytes} bytes is below the minimum of 1MiB")
         if budget < MIN_MEMORY_BUDGET:
             values.reject("memory-budget", f"{budget} bytes is below the minimum of {MIN_MEMORY_BUDGET // MIB}MiB")
-        if append > (inflight := MemoryShares.from_budget(budget).inflight_bytes):
-            rule = f"{append} bytes exceeds the in-flight limit of {inflight} bytes"
+        shares = MemoryShares.from_budget(budget)
+        if append > shares.inflight_bytes:
+            rule = f"{append} bytes exceeds the in-flight limit of {shares.inflight_bytes} bytes"
             values.reject("max-append-bytes", f"{rule}; raise memory-budget (now {budget} bytes)")
-        return Limits(**asdict(self), max_inflight_bytes=inflight, max_unsent_bytes=budget // 16)
+        return Limits(**asdict(self), max_inflight_bytes=shares.inflight_bytes, max_unsent_bytes=shares.unsent_bytes)

@@ -19,7 +19,8 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
     WrongShard,
 )
-from durable_streams_cluster.common.limits import URGENT_HEADROOM, Limits
+from durable_streams_cluster.common.limits import MAX_INFLIGHT_BYTES, URGENT_HEADROOM, Limits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
@@ -54,7 +55,7 @@ _RECOVERING: Final = "this shard must reach all other shards to finish its unsaf
 _PROBE: Final = Append("probe", None, b"x", close=False, stream_seq=None, producer=None)
 _REJECTIONS: Final[Mapping[RejectReason, Callable[[], ClusterError]]] = {
     RejectReason.NOT_LEADER: lambda: Unavailable("no leader yet; nothing was stored"),
-    RejectReason.OVERLOADED: lambda: Overloaded("the leader has too many writes in flight; nothing was stored"),
+    RejectReason.OVERLOADED: lambda: Overloaded(Limit.LEADER_WRITE_BYTES),
     RejectReason.FULL: lambda: StorageFull(DISK_FULL_MESSAGE),
 }
 
@@ -84,7 +85,7 @@ class Admission:
         is_stalled: Whether the store currently rejects writes.
     """
 
-    def __init__(self, limits: Limits, space: DiskSpace, replica: NodeReplica) -> None:
+    def __init__(self, limits: Limits, space: DiskSpace, replica: NodeReplica, registry: LimitRegistry) -> None:
         self._limits = limits
         self._space = space
         self._replica = replica
@@ -92,6 +93,10 @@ class Admission:
         self.pending_writes = 0
         self.inflight_bytes = 0
         self.is_stalled = False
+        registry.register(Limit.WRITES, lambda: Usage(self.pending_writes, limits.max_pending_proposals))
+        registry.register(Limit.WRITE_BYTES, lambda: Usage(self.inflight_bytes, limits.max_inflight_bytes))
+        registry.register(Limit.LEADER_WRITE_BYTES, lambda: Usage(replica.proposer.unapplied_bytes, MAX_INFLIGHT_BYTES))
+        registry.register(Limit.WRITE_STALL, lambda: Usage(self.is_stalled, 1))
 
     def admit(self, command: Command, size: int) -> Command:
         """Count a local write against the limits, and return the command to propose.
@@ -108,18 +113,18 @@ class Admission:
         if state.is_recovering and not is_allowed_while_recovering(command):
             raise Unavailable(_RECOVERING)
         if self.is_stalled and not is_urgent(command):
-            raise Overloaded("the store is in a write stall; nothing was stored")
+            raise Overloaded(Limit.WRITE_STALL, "the store is in a write stall; nothing was stored")
         if (
             self.inflight_bytes
             and self.inflight_bytes + size > self._limits.max_inflight_bytes
             and not is_urgent(command)  # Such commands are small, so the limit on their number is enough.
         ):
-            raise Overloaded("too many bytes are in flight; nothing was stored")
+            raise Overloaded(Limit.WRITE_BYTES)
         max_pending = self._limits.max_pending_proposals
         if self.pending_writes >= max_pending and not (
             is_urgent(command) and self.pending_writes < URGENT_HEADROOM * max_pending
         ):
-            raise Overloaded("too many proposals are pending; nothing was stored")
+            raise Overloaded(Limit.WRITES)
         admitted = self._admit_to_disk(command, size)
         if admitted is None:
             raise StorageFull(DISK_FULL_MESSAGE)

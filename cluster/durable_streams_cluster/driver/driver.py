@@ -74,7 +74,7 @@ class Driver:
         self.startup_state = replica.startup_state
         self.clock = NodeClock(clock)
         self.space = DiskSpace()
-        self.admission = Admission(limits, self.space, replica)
+        self.admission = Admission(limits, self.space, replica, metrics.limit_registry)
         self._limits = limits
         self._metrics = metrics
         self._transport = transport

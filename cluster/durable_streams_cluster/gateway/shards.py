@@ -11,7 +11,7 @@ from durable_streams_cluster.gateway.topology import TopologyWatcher, describe_c
 from durable_streams_cluster.routing.channel import Channel
 from durable_streams_cluster.routing.metrics import collect_routing_metrics
 from durable_streams_cluster.routing.router import Router
-from durable_streams_cluster.routing.shard_client import TAIL_CACHE_BUDGET_DIVISOR, ShardClient
+from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter, gauge, write_path_gauges
 from durable_streams_proto.slots import SlotMap
 from durable_streams_proto.v1.streams_pb2 import TopologyResponse
@@ -45,7 +45,7 @@ class ShardConnections:
         self._topology = topology
         self._dial = dial
         self._new_client = partial(ShardClient, limits=limits, metrics=metrics, traceparent=traceparent)
-        self._cache_bytes = limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR
+        self._cache_bytes = limits.shares.tail_cache_bytes
         self.clients = self._create_clients(1)
         self.router = Router(SlotMap.even(1), self.clients)
         self.first_connection = asyncio.Event()

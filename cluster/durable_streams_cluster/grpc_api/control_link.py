@@ -12,6 +12,7 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.routing.calls import CallTable
 
 MAX_REQUEST_BYTES = 2 * MIB
@@ -28,11 +29,9 @@ ControlService = Callable[[CallServer, Principal], object]
 class ControlHandlers(CallTable):
     """The ``CallTable`` of one control link."""
 
-    def __init__(self, services: Sequence[ControlService], gateway: Principal) -> None:
+    def __init__(self, services: Sequence[ControlService], gateway: Principal, registry: LimitRegistry) -> None:
         super().__init__()
-        self._open_bytes = FairCapacity(
-            MAX_OPEN_BYTES, "too many requests of this gateway are in flight; retry the request later"
-        )
+        self._open_bytes = FairCapacity(Limit.CONTROL_LINK_BYTES, MAX_OPEN_BYTES, registry)
         self._on_idle: Callable[[], object] | None = None
         """Set once the link admits no further calls."""
         for register in services:

@@ -19,6 +19,7 @@ from durable_streams_cluster.common.errors import (
     StorageFull,
     Unauthenticated,
 )
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.streams.outcomes import (
     ConfigMismatch,
     ForkRejected,
@@ -99,9 +100,14 @@ RequestError = RpcFailure | BadRequest | ClusterError
 """An exception that is reported to the client. Any other exception is a bug."""
 
 
-def encode_error(error: RequestError) -> Error:
-    """Convert an exception to an ``Error``."""
+def encode_error(error: RequestError, registry: LimitRegistry) -> Error:
+    """Convert an exception to the ``Error`` for a client, and count it if a limit has caused it."""
     match error:
+        case Overloaded():
+            registry.rejections[error.limit] += 1
+            encoded = _encode_cluster_error(error)
+            encoded.limit = error.limit.label
+            return encoded
         case RpcFailure():
             return error.error
         case BadRequest():

@@ -21,6 +21,7 @@ from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S, RECONNECT_JI
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, MIB
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import decode_read_limit, decode_read_start, encode_page_fields
 from durable_streams_cluster.grpc_api.errors import encode_error, encode_rejection
@@ -56,15 +57,21 @@ class FollowRegistry:
     def __init__(self, metrics: Metrics, sender: ResponseSender) -> None:
         self._live_readers = metrics.live_readers
         self._live_readers[READER_MODE] = 0
-        self._reads = FairCapacity(
-            MAX_READS_PER_NODE, f"too many live reads on this node: the limit is {MAX_READS_PER_NODE}"
-        )
+        self._reads = FairCapacity(Limit.GRPC_LIVE_READS, MAX_READS_PER_NODE, metrics.limit_registry)
         self._anonymous_reads = 0
         self.sender = sender
         self.metrics = metrics
         self.calls: dict[FollowCall, str] = {}
         """The open calls and their peers."""
         self.is_draining = False
+        metrics.limit_registry.register(Limit.READS_PER_CALL, self._measure_reads_per_call)
+        metrics.limit_registry.register(Limit.UNAUTHENTICATED_READS, self._measure_anonymous_reads)
+
+    def _measure_reads_per_call(self) -> Usage:
+        return Usage(max((call.read_count for call in self.calls), default=0), MAX_READS_PER_CALL)
+
+    def _measure_anonymous_reads(self) -> Usage:
+        return Usage(self._anonymous_reads, MAX_ANONYMOUS_READS)
 
     def drain(self) -> None:
         """End all calls, so that their clients continue on another node. New reads end after their first page."""
@@ -92,9 +99,11 @@ class FollowRegistry:
         """Count the block as a live read. Raises Overloaded if the call, the node or the principal has too many."""
         is_anonymous = principal.is_anonymous and principal is not UNRESTRICTED_PRINCIPAL
         if reads_of_call >= MAX_READS_PER_CALL:
-            raise Overloaded(f"too many live reads on one call: the limit is {MAX_READS_PER_CALL}")
+            raise Overloaded(
+                Limit.READS_PER_CALL, f"too many live reads on one call: the limit is {MAX_READS_PER_CALL}"
+            )
         if is_anonymous and reads_of_call and self._anonymous_reads >= MAX_ANONYMOUS_READS:
-            raise Overloaded(f"too many live reads without credentials: the limit is {MAX_ANONYMOUS_READS}")
+            raise Overloaded(Limit.UNAUTHENTICATED_READS)
         with self._reads.hold(), principal.live_read():
             self._live_readers[READER_MODE] += 1
             self._anonymous_reads += is_anonymous
@@ -159,6 +168,7 @@ class FollowCall:
         self, registry: FollowRegistry, streams: StreamService, caller: Caller, authorize: AuthorizeRead
     ) -> None:
         self._registry = registry
+        self._limit_registry = registry.metrics.limit_registry
         self._budget = registry.sender.budget
         self._principal_name = current_principal.get()
         self._metrics = registry.metrics
@@ -179,6 +189,11 @@ class FollowCall:
         self._error: BadRequest | ClusterError | None = None
         """The error that ended the call. None while it is open."""
         self._flush_deadline_s = float("inf")
+
+    @property
+    def read_count(self) -> int:
+        """The number of open reads."""
+        return len(self._reads)
 
     @property
     def paths(self) -> list[str]:
@@ -269,7 +284,7 @@ class FollowCall:
             read.counted = self._registry.count_read(principal, len(self._reads))
             read.counted.__enter__()
         except (BadRequest, ClusterError) as error:
-            self._buffer_error(read_id, encode_error(error))
+            self._buffer_error(read_id, encode_error(error, self._limit_registry))
         else:
             self._reads[read_id] = read
             read.cursor.__enter__()
@@ -377,7 +392,7 @@ class FollowCall:
         read.is_scheduled = False
         read.queue = self._live_queue if page.up_to_date else self._catch_up_queue
         if self._registry.is_draining:
-            self._fail(read, encode_error(_resume_elsewhere()))
+            self._fail(read, encode_error(_resume_elsewhere(), self._limit_registry))
         elif not (cursor.is_cancelled or cursor.park(partial(self._try_push, read))):
             self._schedule(read)
 
@@ -389,7 +404,7 @@ class FollowCall:
                 return None if read.cursor.is_cancelled else self._budget.admit(result)
             error = encode_rejection(result)
         except ClusterError as reason:
-            error = encode_error(reason)
+            error = encode_error(reason, self._limit_registry)
         self._fail(read, error)
         return None
 

@@ -22,6 +22,7 @@ from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api import codec
@@ -112,6 +113,7 @@ class StreamsHandlers:
         self._backend = backend
         self._deployment = ""
         self.budget = budget
+        metrics.limit_registry.register(Limit.RESPONSE_BYTES, budget.measure)
         self._limits = limits
         self._metrics = metrics
         self._write_sampler = LatencySampler(metrics.grpc_call_seconds["Write"], metrics.monotonic_ns)
@@ -124,7 +126,7 @@ class StreamsHandlers:
         self._decode_queue = WorkQueue()
         self._calls: dict[WriteCall | LinkCall | WatchPrefixCall, str] = {}
         """The open ``Write``, ``Link`` and ``WatchPrefix`` calls, and their peers."""
-        self._known_streams = create_known_streams_limit()
+        self._known_streams = create_known_streams_limit(limits, metrics.limit_registry)
 
     def deployment(self) -> str:
         """Return the ID that clients pin, which never changes once it is known. Until then, return an empty string."""
@@ -241,7 +243,9 @@ class StreamsHandlers:
             raise RpcFailure(encode_rejection(result, at))
         # Reject even a small page. Otherwise a client with many reads on a slow network would be disconnected.
         if self.budget.is_filled_by_principal:
-            raise Overloaded("too many response bytes are buffered for this principal; retry the read later")
+            raise Overloaded(
+                Limit.RESPONSE_BYTES, "too many response bytes are buffered for this principal; retry later"
+            )
         page = self.budget.admit(result)
         self._metrics.read_bytes += page.size
         return codec.encode_page(page)
@@ -279,7 +283,7 @@ class StreamsHandlers:
             raise BadRequest(SHARD_KEY, f"is {shard}, but the shard count is {len(shards)}")
         await accept(deployment)
         if shard == ANY_SHARD:
-            calls = ControlHandlers(backend.control_services, caller.principal)
+            calls = ControlHandlers(backend.control_services, caller.principal, self._metrics.limit_registry)
             call = LinkCall(backend.links, cast("ShardService", NoStreams()), calls, read, send)
         else:
             guard = LinkGuard(shards[shard], self._validate_path, self._limits, self._metrics)
@@ -312,7 +316,7 @@ class StreamsHandlers:
         send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
     ) -> None:
         """Serve a ``Write`` call. ``read`` returns the next request batch; any other value means end of input."""
-        call = WriteCall(self, caller, send, self._write_sampler, self.sender)
+        call = WriteCall(self, caller, send, self._write_sampler, self.sender, self._metrics.limit_registry)
         with self._register(call, caller):
             await call.run(read)
 

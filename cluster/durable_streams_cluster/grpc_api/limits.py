@@ -22,6 +22,7 @@ from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
 from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.grpc_api.disconnect import DisconnectGuard
 from durable_streams_cluster.grpc_api.fields import PARSED_REQUEST_BYTES, decode_request
 from durable_streams_cluster.grpc_api.health import PUBLIC_SERVICES, STREAMS_SERVICE
@@ -60,6 +61,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         large_methods: The methods whose responses may be large. The interceptor writes these responses itself, which
             costs one extra packet.
         sender: Charges the responses that the interceptor writes to the response budget.
+        registry: Reports the use of the limits.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         relay: GrpcRelay | None,
         large_methods: Collection[str],
         sender: ResponseSender,
+        registry: LimitRegistry,
     ) -> None:
         self._limits = limits
         self._runner = runner
@@ -78,19 +81,23 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         self._relay = relay
         self._large_methods = large_methods
         self._sender = sender
-        self._calls = FairCapacity(GRPC_CALLS, "too many calls are open; nothing was stored")
+        self._calls = FairCapacity(Limit.GRPC_CALLS, GRPC_CALLS, registry)
         """The calls with credentials. gRPC itself limits the number of all calls."""
-        self._slow_requests = FairCapacity(
-            limits.unfinished_bytes // limits.message_bytes + 1,
-            "too many requests are arriving slowly; nothing was stored",
-        )
-        self._held_requests = FairCapacity(
-            limits.unfinished_bytes, "too many calls with large requests are open; nothing was stored"
-        )
+        max_slow_requests = limits.unfinished_bytes // limits.message_bytes + 1
+        self._slow_requests = FairCapacity(Limit.SLOW_GRPC_REQUESTS, max_slow_requests, registry)
+        self._held_requests = FairCapacity(Limit.OPEN_CALL_BYTES, limits.open_call_bytes, registry)
         """The request bytes of the calls that stay open for as long as their clients choose."""
         self._unauthenticated_calls = 0
         self._unauthenticated_unsent_bytes = 0
         self._handlers: dict[str, _Handler] = {}
+        registry.register(Limit.UNAUTHENTICATED_CALLS, self._measure_unauthenticated_calls)
+        registry.register(Limit.UNAUTHENTICATED_RESPONSE_BYTES, self._measure_unauthenticated_responses)
+
+    def _measure_unauthenticated_calls(self) -> Usage:
+        return Usage(self._unauthenticated_calls, self._limits.unauthenticated_calls)
+
+    def _measure_unauthenticated_responses(self) -> Usage:
+        return Usage(self._unauthenticated_unsent_bytes, UNAUTHENTICATED_UNSENT_BYTES)
 
     async def intercept_service(
         self,
@@ -151,7 +158,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
     async def _call_unauthenticated(self, method: "_Method", context: Context, connection: RelayedConnection) -> Any:
         # A connection's first call is always admitted, so that a flood cannot fail a load balancer's health check.
         if connection.unauthenticated_calls and self._unauthenticated_calls >= self._limits.unauthenticated_calls:
-            raise Overloaded("too many calls without credentials are open; nothing was stored")
+            raise Overloaded(Limit.UNAUTHENTICATED_CALLS)
         connection.unauthenticated_calls += 1
         self._unauthenticated_calls += 1
         write = partial(self._write_unauthenticated, context, connection)
@@ -170,7 +177,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         size, unsent = message.ByteSize(), self._unauthenticated_unsent_bytes
         is_droppable = size > SMALL_RESPONSE_BYTES and not isinstance(message, WriteResponseBatch)
         if is_droppable and unsent and unsent + size > UNAUTHENTICATED_UNSENT_BYTES:
-            raise Overloaded("too many response bytes are buffered for callers without credentials; retry later")
+            raise Overloaded(Limit.UNAUTHENTICATED_RESPONSE_BYTES)
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         self._unauthenticated_unsent_bytes += size

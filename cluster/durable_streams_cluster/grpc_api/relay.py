@@ -17,6 +17,7 @@ from typing import cast
 
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits, UnauthenticatedLimits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.net.listener import Acceptor, listen
 from durable_streams_cluster.net.unauthenticated import UnauthenticatedPool
@@ -47,15 +48,17 @@ class GrpcRelay:
 
     Args:
         limits: Connection and message limits.
+        registry: Reports their use.
         end_calls: Gracefully ends the streaming calls of a peer, which frees their unfinished messages.
     """
 
-    def __init__(self, limits: GrpcLimits, end_calls: Callable[[str], None]) -> None:
+    def __init__(self, limits: GrpcLimits, registry: LimitRegistry, end_calls: Callable[[str], None]) -> None:
         self.limits = limits
+        self.registry = registry
         self._end_calls = end_calls
-        self.unauthenticated = UnauthenticatedPool(UnauthenticatedLimits.for_grpc(limits))
+        self.unauthenticated = UnauthenticatedPool(UnauthenticatedLimits.for_grpc(limits), registry)
         self.connections: set[RelayedConnection] = set()
-        self.shares = FairCapacity(limits.connections, "too many connections are open; nothing was stored")
+        self.shares = FairCapacity(Limit.GRPC_CONNECTIONS, limits.connections, registry)
         """The authenticated connections, each charged to the principal of its first call with credentials."""
         self.by_peer: dict[str, RelayedConnection] = {}
         """The connections, by the value of ``context.peer()`` in their calls."""
@@ -70,6 +73,8 @@ class GrpcRelay:
         self._acceptors: list[Acceptor] = []
         self._timer: asyncio.TimerHandle | None = None
         self._all_closed = asyncio.Event()
+        registry.register(Limit.GRPC_CONNECTIONS, lambda: Usage(len(self.connections), limits.connections))
+        registry.register(Limit.UNFINISHED_GRPC_BYTES, lambda: Usage(self.unfinished_bytes, limits.unfinished_bytes))
 
     async def listen(self, address: Address, server_ports: Sequence[int], *, reuse_port: bool = False) -> int:
         """Relay ``address`` to the loopback ports ``server_ports``, and return the bound port. Raises ConfigError."""
@@ -151,6 +156,7 @@ class GrpcRelay:
                 if excess <= 0:
                     break
                 excess -= connection.unfinished_bytes
+                self.registry.rejections[Limit.UNFINISHED_GRPC_BYTES] += 1
                 self._shed.append(connection)
                 self._end_calls(connection.peer)
             asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._finish_shedding)
@@ -209,6 +215,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
         self.transport = cast("asyncio.Transport", transport)
         relay = self._relay
         if len(relay.connections) >= relay.limits.connections and not relay.unauthenticated.evict():
+            relay.registry.rejections[Limit.GRPC_CONNECTIONS] += 1
             self.transport.abort()
             return
         relay.add(self)

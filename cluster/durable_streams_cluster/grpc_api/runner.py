@@ -79,7 +79,7 @@ class RpcRunner:
                 check_deployment(DEPLOYMENT_KEY, expected, self._deployment())
             response = await handler(caller)
         except (RpcFailure, BadRequest, ClusterError) as reason:
-            error = encode_error(reason)
+            error = encode_error(reason, self._metrics.limit_registry)
             code = getattr(grpc.StatusCode, GRPC_STATUS_NAMES[error.code])
             await abort(context, error)
         except Exception as reason:
@@ -118,7 +118,7 @@ class RpcRunner:
 
     async def reject(self, method: str, context: Context, reason: BadRequest | ClusterError) -> NoReturn:
         """End and count a call that failed outside :meth:`run`."""
-        error = encode_error(reason)
+        error = encode_error(reason, self._metrics.limit_registry)
         self._metrics.grpc_calls[method, GRPC_STATUS_NAMES[error.code]] += 1
         await abort(context, error)
 

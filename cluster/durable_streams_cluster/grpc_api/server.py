@@ -218,8 +218,10 @@ class GrpcServer:
         self._sleep = sleep
         self._supervisor = Supervisor(metrics)
         self._runner = RpcRunner(authenticator, SystemClock(), metrics, streams.deployment)
-        self._relay = None if authenticator is None else GrpcRelay(limits, streams.end_connection_calls)
+        self._limit_registry = metrics.limit_registry
+        self._relay: GrpcRelay | None = None
         if authenticator is not None:
+            self._relay = GrpcRelay(limits, metrics.limit_registry, streams.end_connection_calls)
             authenticator.on_change.append(streams.reauthenticate)
         self.health = HealthService(is_ready)
         self._health_task: asyncio.Task[None] | None = None
@@ -241,6 +243,7 @@ class GrpcServer:
             relay=self._relay,
             large_methods=large_methods,
             sender=self.streams.sender,
+            registry=self._limit_registry,
         )
         if self._relay is None:
             self.port = await self._serve_directly(call_limits)

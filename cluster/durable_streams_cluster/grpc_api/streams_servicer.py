@@ -11,11 +11,10 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ShuttingDown
 from durable_streams_cluster.grpc_api.auth import Caller, allow_any_principal, read_metadata
 from durable_streams_cluster.grpc_api.codec import EncodedOutcome, WriteOperation, body_size
-from durable_streams_cluster.grpc_api.errors import encode_error
 from durable_streams_cluster.grpc_api.follow import MAX_READS_PER_CALL
 from durable_streams_cluster.grpc_api.handlers import StreamRequest, StreamsHandlers
 from durable_streams_cluster.grpc_api.link import DEPLOYMENT_KEY, SHARD_KEY
-from durable_streams_cluster.grpc_api.runner import Context, RpcRunner, abort
+from durable_streams_cluster.grpc_api.runner import Context, RpcRunner
 from durable_streams_cluster.routing.messages import ANY_SHARD
 from durable_streams_cluster.service.prefixes import PrefixRequest
 from durable_streams_proto.slots import MAX_SHARDS
@@ -124,7 +123,7 @@ class _StreamsServicer(StreamsServicer):
 
     async def Write(self, request_iterator: object, context: Context) -> None:  # type: ignore[override]  # noqa: N802
         if self._handlers.draining:
-            await abort(context, encode_error(ShuttingDown("this node is shutting down; nothing was stored")))
+            await self._runner.reject("Write", context, ShuttingDown("this node is shutting down; nothing was stored"))
 
         async def write(caller: Caller) -> None:
             # Advertise the limit, because a single oversized message would fail the whole call.

@@ -12,6 +12,7 @@ from durable_streams_cluster.api.prefix_watch import (
     StreamDeleted,
 )
 from durable_streams_cluster.common.errors import ClusterError, ShuttingDown
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.grpc_api.codec import encode_head
 from durable_streams_cluster.grpc_api.errors import encode_error
 from durable_streams_cluster.grpc_api.follow import FollowRegistry
@@ -45,7 +46,7 @@ class WatchPrefixCall:
             raise ShuttingDown("this node has ended the watch; resume on another node") from None
 
     async def _emit(self, event: PrefixEvent) -> None:
-        response = _encode_event(event)
+        response = _encode_event(event, self._registry.metrics.limit_registry)
         try:
             async with self._send_lock:
                 is_sent = await self._registry.sender.send_with_timeout(response.ByteSize(), self._send(response))
@@ -55,7 +56,7 @@ class WatchPrefixCall:
             raise ShuttingDown("the client is reading too slowly; resume with the known streams")
 
 
-def _encode_event(event: PrefixEvent) -> pb.WatchPrefixResponse:
+def _encode_event(event: PrefixEvent, registry: LimitRegistry) -> pb.WatchPrefixResponse:
     match event:
         case StreamCreated(info, is_from_listing):
             created = pb.CreatedStream(
@@ -67,4 +68,4 @@ def _encode_event(event: PrefixEvent) -> pb.WatchPrefixResponse:
         case Listed():
             return pb.WatchPrefixResponse(listed=True)
         case Interrupted(error):
-            return pb.WatchPrefixResponse(interrupted=encode_error(error))
+            return pb.WatchPrefixResponse(interrupted=encode_error(error, registry))

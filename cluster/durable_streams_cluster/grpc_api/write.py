@@ -12,6 +12,7 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Unauthenticated, Unavailable
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.codec import WriteOperation, body_size, encode_write_responses
 from durable_streams_cluster.grpc_api.errors import RequestError, RpcFailure, encode_error
@@ -85,6 +86,7 @@ class WriteCall:
         send: Callable[[pb.WriteResponseBatch], Awaitable[None]],
         sampler: LatencySampler,
         sender: ResponseSender,
+        limit_registry: LimitRegistry,
     ) -> None:
         """Initialize the call. ``send`` blocks while flow control applies backpressure."""
         self._handler = handler
@@ -92,6 +94,7 @@ class WriteCall:
         self._send = send
         self._sampler = sampler
         self._sender = sender
+        self._limit_registry = limit_registry
         self._principal_name = current_principal.get()
         self._paused_batch_bytes = 0
         """The memory of the current batch if its submission has had to pause, and otherwise 0."""
@@ -260,12 +263,15 @@ class WriteCall:
         if isinstance(error, Unauthenticated) and self._drain_notice_sent is not None:
             # A call keeps the token that it started with. If the call is draining, report a retryable error, because
             # the client may have a newer token for its next call.
-            return encode_error(Unavailable(f"{error}; retry on a new call"))
-        return encode_error(error)
+            return encode_error(Unavailable(f"{error}; retry on a new call"), self._limit_registry)
+        return encode_error(error, self._limit_registry)
 
     def _on_result(self, request_id: int, result: WriteResult) -> None:
         self._in_flight -= 1
-        self._enqueue_response(request_id, _encode_exception(result) if isinstance(result, Exception) else result)
+        if isinstance(result, Exception):
+            self._enqueue_response(request_id, _encode_exception(result, self._limit_registry))
+        else:
+            self._enqueue_response(request_id, result)
 
     def _enqueue_response(self, request_id: int, result: Outcome | pb.Error) -> None:
         if not self._responses:
@@ -313,11 +319,11 @@ def count_append(metrics: Metrics, body_bytes: int, result: WriteResult) -> None
         metrics.append_bytes += body_bytes
 
 
-def _encode_exception(error: Exception) -> pb.Error:
+def _encode_exception(error: Exception, registry: LimitRegistry) -> pb.Error:
     if isinstance(error, RequestError):
-        return encode_error(error)
+        return encode_error(error, registry)
     log.error("write failed unexpectedly", exc_info=error)
-    return encode_error(OutcomeUnknown("internal error; the write may or may not have been stored"))
+    return encode_error(OutcomeUnknown("internal error; the write may or may not have been stored"), registry)
 
 
 def _get_operation(request: pb.WriteRequest) -> WriteOperation:

@@ -28,6 +28,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Forbidden, Overloaded
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.path_cache import PathCache
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
@@ -72,7 +73,6 @@ _STREAM_ROUTES: Mapping[str, str] = {
     "DELETE": "stream.delete",
 }
 """Route names by method."""
-_TOO_MANY_BODIES = "too many request bytes in flight; nothing was stored"
 
 T = TypeVar("T")
 
@@ -126,12 +126,13 @@ class HttpApp:
         self._deployment = deployment
         self._limits = limits
         self._metrics = metrics
+        registry = metrics.limit_registry
         self._path_cache = PathCache[bytes, str](partial(paths.decode_url_path, max_bytes=limits.max_path_bytes))
         self._decode_queue = WorkQueue()
         """Keeps large bodies from occupying the default thread pool and competing with the event loop for the GIL."""
-        self._bodies = FairCapacity(limits.max_inflight_bytes, _TOO_MANY_BODIES)
+        self._bodies = FairCapacity(Limit.REQUEST_BODY_BYTES, limits.max_inflight_bytes, registry)
         """The bytes of the request bodies that are being received or decoded."""
-        self._unauthenticated_bodies = FairCapacity(limits.max_append_bytes, _TOO_MANY_BODIES)
+        self._unauthenticated_bodies = FairCapacity(Limit.UNAUTHENTICATED_BODY_BYTES, limits.max_append_bytes, registry)
         self.compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
         self.budget = budget
@@ -155,7 +156,13 @@ class HttpApp:
         self.live = LiveReads(streams, self.budget, limits, clock, rng, metrics, cache_all_pages=cache_all_pages)
         auth.on_change(self.live.reauthenticate)
         self._multiplexed = MultiplexedReads(
-            streams=streams, serve_read=self._serve_inner_read, auth=auth, budget=budget, limits=limits, clock=clock
+            registry=registry,
+            streams=streams,
+            serve_read=self._serve_inner_read,
+            auth=auth,
+            budget=budget,
+            limits=limits,
+            clock=clock,
         )
         all_routes = [extension(self) for extension in extensions]
         apis = {prefix: api for routes in all_routes for prefix, api in routes.apis.items()}
@@ -207,7 +214,7 @@ class HttpApp:
         meter = RequestMeter(self._metrics, scope, send)
         response = await self._serve(scope, receive, meter)
         if response is not None:
-            meter.record(response.status)
+            meter.record(response.status, response.limit)
             await respond(scope, send, response)
 
     async def _send_with_deployment(self, send: Send, message: Message) -> None:
@@ -242,7 +249,11 @@ class HttpApp:
             response = responses.missing_scope(error, is_producer=_is_producer_append(scope))
         except (BadRequest, ClusterError, RequestRejected) as error:
             response = _to_response(error)
-        return response if response is None or response.status < 400 else api.translate_error(response)
+        if response is None or response.status < 400:
+            return response
+        translated = api.translate_error(response)
+        translated.limit = response.limit
+        return translated
 
     async def _serve_inner_read(self, request: Request) -> Response | None:
         """Serve one stream of a multiplexed read; see ``ServeRead``."""
@@ -293,7 +304,7 @@ class HttpApp:
         if scope["method"] not in ("GET", "HEAD"):
             return _read_only()
         if self.budget.is_under_pressure:  # Leave the rest of the budget to the readers of streams.
-            return responses.from_error(Overloaded("too many response bytes are buffered for slow readers"))
+            return responses.from_error(Overloaded(Limit.RESPONSE_BYTES))
         try:
             headers = h.index(scope["headers"])
             return await self._openapi.response(self._origin(scope, headers, mount), headers)

@@ -272,5 +272,5 @@ class FastPath:
             request.fail(error)
 
     def _respond(self, request: FastRequest, method: str, response: Response) -> None:
-        self._metrics.count_request(method, response.status)
+        self._metrics.count_request(method, response.status, response.limit)
         request.respond(response.status, responses.frame_headers(response), response.body)

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Mapping, MutableMapping
 from typing import Any, cast
 
 from durable_streams_cluster.common.asgi import Message, Send
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 _LIVE_READ_KEY = "durable-streams.is_live_read"
@@ -31,10 +32,10 @@ class RequestMeter:
             self.record(message["status"])
         return self._send(message)
 
-    def record(self, status: int) -> None:
-        """Record that the response starts now."""
+    def record(self, status: int, limit: Limit | None = None) -> None:
+        """Record that the response starts now. ``limit`` is the limit that has rejected the request, if any."""
         metrics = self._metrics
-        metrics.count_request(self._scope["method"], status)
+        metrics.count_request(self._scope["method"], status, limit)
         if self.route is not None and _LIVE_READ_KEY not in self._scope:
             metrics.http_request_seconds[self.route].observe((metrics.monotonic_ns() - self._started_ns) / 1e9)
 

@@ -21,6 +21,7 @@ from durable_streams_cluster.common.errors import (
     StorageFull,
     Unauthenticated,
 )
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.http_api.headers import COMMON, ENCODED, NOT_ACCEPTABLE, format_time
 from durable_streams_cluster.streams.commands import Append, Producer
 from durable_streams_cluster.streams.offsets import Offset
@@ -81,6 +82,8 @@ class Response(msgspec.Struct):
     body: bytes = b""
     send_body: Callable[[Any], Awaitable[None]] | None = None
     """Sends a body of unknown length in place of ``body``, given ASGI's ``send``; see ``catch_up.send_streamed``."""
+    limit: Limit | None = None
+    """The limit that has rejected the request, for the metrics."""
 
 
 def next_offset(offset: Offset) -> Header:
@@ -171,7 +174,10 @@ def from_error(
     if isinstance(error, Unauthenticated):
         return _unauthenticated(error)
     if isinstance(error, Overloaded):
-        return problem(429, "overloaded", str(error), (integer_header(b"retry-after", error.retry_after_s),))
+        retry_after = integer_header(b"retry-after", error.retry_after_s)
+        response = problem(429, "overloaded", str(error), (retry_after,), limit=error.limit.label)
+        response.limit = error.limit
+        return response
     if isinstance(error, StorageFull):
         return problem(507, "storage_full", str(error), (integer_header(b"retry-after", error.retry_after_s),))
     if isinstance(error, OverQuota):

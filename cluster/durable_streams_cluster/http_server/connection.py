@@ -24,6 +24,7 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits, max_lingering
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.http_api.app import METHODS, reject_origin
 from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICATED_KEY, certificate_names
 from durable_streams_cluster.http_api.cors import is_forbidden_write
@@ -55,9 +56,9 @@ BYTES_PER_PERMIT = 8 * KIB
 """Input of an unauthenticated connection that is parsed per permit. As one-byte chunks, it takes about 0.4 ms."""
 
 
-def _serialize_rejection(status: int, code: str, message: str, *headers: Header) -> bytes:
+def _serialize_rejection(status: int, code: str, message: str, *headers: Header, **details: object) -> bytes:
     """Serialize an error response without its status line and date, in the application's format, with CORS headers."""
-    response = problem(status, code, message, (*headers, (b"connection", b"close")))
+    response = problem(status, code, message, (*headers, (b"connection", b"close")), **details)
     lines = [*response.headers, (b"content-length", b"%d" % len(response.body))]
     return b"".join([*(b"%s: %s\r\n" % line for line in lines), b"\r\n", response.body])
 
@@ -71,7 +72,11 @@ REJECTIONS = {
     414: _serialize_rejection(414, "target_too_long", "the request target is too long"),
     431: _serialize_rejection(431, "head_too_large", "the request head is too large"),
     503: _serialize_rejection(
-        503, "unavailable", "too many connections, or the server is shutting down", (b"retry-after", b"1")
+        503,
+        "unavailable",
+        "too many connections, or the server is shutting down",
+        (b"retry-after", b"1"),
+        limit=Limit.HTTP_CONNECTIONS.label,
     ),
 }
 
@@ -94,7 +99,9 @@ class SharedState(ResponseState):
         """The origins that CORS allows. None allows all."""
         self.metrics = metrics
         self.connections: set[Connection] = set()
-        self.shares = FairCapacity(limits.max_connections, "too many connections are open")
+        registry = metrics.limit_registry
+        registry.register(Limit.HTTP_CONNECTIONS, lambda: Usage(len(self.connections), limits.max_connections))
+        self.shares = FairCapacity(Limit.HTTP_CONNECTIONS, limits.max_connections, registry)
         """The authenticated connections, each charged to the principal of its first request with credentials."""
         self.tasks: set[asyncio.Task[None]] = set()
         """The running ASGI requests."""
@@ -107,6 +114,7 @@ class SharedState(ResponseState):
         self.requires_authentication = unauthenticated is not None
         self.unauthenticated = UnauthenticatedPool(
             unauthenticated or UnauthenticatedLimits(connections=limits.max_connections),
+            registry,
             lambda: clock.monotonic_ms() / 1000,
         )
         """Without authentication, it holds only the TLS handshakes."""
@@ -303,6 +311,7 @@ class Connection(asyncio.Protocol):
         self.transport = transport
         self.flow = FlowControl(transport)
         if len(state.connections) >= state.limits.max_connections and not state.unauthenticated.evict():
+            state.metrics.limit_registry.rejections[Limit.HTTP_CONNECTIONS] += 1
             self.reject(503)
             return
         state.connections.add(self)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
 from durable_streams_cluster.common.limits import UnauthenticatedLimits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 
 GRACE_S = 2.0
 """Time that a connection has to authenticate before it counts against the connection budget.
@@ -38,7 +39,9 @@ class UnauthenticatedPool:
     permit allows, such as one request.
     """
 
-    def __init__(self, limits: UnauthenticatedLimits, now_s: Callable[[], float] = _loop_time) -> None:
+    def __init__(
+        self, limits: UnauthenticatedLimits, registry: LimitRegistry, now_s: Callable[[], float] = _loop_time
+    ) -> None:
         """Create an empty pool. ``now_s`` returns the monotonic time that determines the age of connections."""
         self.limits = limits
         self._now_s = now_s
@@ -51,6 +54,11 @@ class UnauthenticatedPool:
         """The work that waits for a permit, by connection, in arrival order."""
         self._next_permit_s = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
+        self._registry = registry
+        registry.register(Limit.UNAUTHENTICATED_CONNECTIONS, lambda: Usage(len(self._members), limits.connections))
+        registry.register(
+            Limit.UNAUTHENTICATED_BUFFER_BYTES, lambda: Usage(self._buffered_bytes, limits.buffered_bytes)
+        )
 
     def add(self, connection: Hashable, host: str, abort: Callable[[], None]) -> None:
         """Add a new connection. ``abort`` must close it and make room before returning."""
@@ -74,7 +82,7 @@ class UnauthenticatedPool:
         if not self._members:
             return False
         connections = max(self._by_host.values(), key=len)
-        self._abort(next(iter(connections)))
+        self._abort(next(iter(connections)), Limit.UNAUTHENTICATED_CONNECTIONS)
         return True
 
     def trim(self) -> None:
@@ -89,7 +97,7 @@ class UnauthenticatedPool:
         # Every host keeps its first connection before any host keeps a second one.
         overdue.sort(key=lambda entry: entry[0])
         for _, connection in overdue[self.limits.connections :]:
-            self._abort(connection)
+            self._abort(connection, Limit.UNAUTHENTICATED_CONNECTIONS)
 
     def set_buffered_bytes(self, connection: Hashable, size: int) -> None:
         """Record the memory that a connection holds, and evict the largest holders if the total exceeds the budget.
@@ -102,7 +110,7 @@ class UnauthenticatedPool:
         if size:
             self._buffered[connection] = size
         while self._buffered_bytes > self.limits.buffered_bytes and len(self._buffered) > 1:
-            self._abort(max(self._buffered, key=self._buffered.__getitem__))
+            self._abort(max(self._buffered, key=self._buffered.__getitem__), Limit.UNAUTHENTICATED_BUFFER_BYTES)
 
     def run_rate_limited(self, connection: Hashable, work: Callable[[], None]) -> None:
         """Run ``work`` in a later event loop iteration, once the connection gets a permit."""
@@ -124,7 +132,8 @@ class UnauthenticatedPool:
                 loop.call_soon(work)
         self._timer = loop.call_later(self._next_permit_s - now_s, self._grant_permits) if self._waiting else None
 
-    def _abort(self, connection: Hashable) -> None:
+    def _abort(self, connection: Hashable, limit: Limit) -> None:
+        self._registry.rejections[limit] += 1
         abort = self._members[connection].abort
         self.discard(connection)
         abort()

@@ -55,7 +55,7 @@ class Proposer(Generic[W]):
         self._sequencer = ForwardSequencer()
         self._unapplied: deque[tuple[Index, int]] = deque()
         """Index and size of each entry that this leader appended and has not applied."""
-        self._unapplied_bytes = 0
+        self.unapplied_bytes = 0
         self._appended_ms = 0
         """The monotonic time of the last append of commands."""
         self._is_throttled = False
@@ -73,15 +73,15 @@ class Proposer(Generic[W]):
 
     def _admit(self, policy: AdmissionPolicy, proposal: Proposal) -> RejectReason | None:
         size = estimate_size(proposal.command)
-        if self._unapplied_bytes and self._unapplied_bytes + size > MAX_INFLIGHT_BYTES:
-            has_headroom = self._unapplied_bytes + size <= URGENT_HEADROOM * MAX_INFLIGHT_BYTES
+        if self.unapplied_bytes and self.unapplied_bytes + size > MAX_INFLIGHT_BYTES:
+            has_headroom = self.unapplied_bytes + size <= URGENT_HEADROOM * MAX_INFLIGHT_BYTES
             if not (has_headroom and is_urgent(proposal.command)):
                 return RejectReason.OVERLOADED
         command = policy.admit_forwarded(proposal.command, size)
         if isinstance(command, RejectReason):
             return command
         self._forwarded.append((proposal if command is proposal.command else Proposal(proposal.origin, command), size))
-        self._unapplied_bytes += size
+        self.unapplied_bytes += size
         return None
 
     def begin_step(self, now: Now, *, record_time: bool) -> int:
@@ -168,7 +168,7 @@ class Proposer(Generic[W]):
                 proposal, size = self._forwarded.popleft()
                 batch.append(proposal)
                 batch_bytes += size
-                self._unapplied_bytes -= size  # Counted per entry from here on.
+                self.unapplied_bytes -= size  # Counted per entry from here on.
             self._append_batch(batch, now, prepare)
         return 0
 
@@ -203,11 +203,11 @@ class Proposer(Generic[W]):
         data = encode_proposals(proposals)
         entry = self._core.propose(EntryKind.COMMANDS, data, cluster_ms, now.wall_ms)
         self._unapplied.append((entry.index, len(data)))
-        self._unapplied_bytes += len(data)
+        self.unapplied_bytes += len(data)
 
     @property
     def _is_full(self) -> bool:
-        return self._unapplied_bytes >= MAX_INFLIGHT_BYTES
+        return self.unapplied_bytes >= MAX_INFLIGHT_BYTES
 
     @property
     def has_more(self) -> bool:
@@ -217,11 +217,11 @@ class Proposer(Generic[W]):
     def on_applied(self, index: Index) -> None:
         """Release the byte budget of all entries up to ``index``."""
         while self._unapplied and self._unapplied[0][0] <= index:
-            self._unapplied_bytes -= self._unapplied.popleft()[1]
+            self.unapplied_bytes -= self._unapplied.popleft()[1]
 
     def reset(self) -> None:
         """Drop the leader's state after stepping down. Followers resend their writes to the next leader."""
         self._forwarded.clear()
         self._unapplied.clear()
-        self._unapplied_bytes = 0
+        self.unapplied_bytes = 0
         self._is_throttled = False

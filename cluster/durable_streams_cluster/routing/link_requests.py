@@ -7,6 +7,7 @@ from functools import partial
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, ShuttingDown, Unavailable
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.routing.link_calls import CallExecutor
 from durable_streams_cluster.routing.link_follow import follow_stream
 from durable_streams_cluster.routing.link_replies import ReplyThrottle, check_size, to_reportable
@@ -41,7 +42,12 @@ class RequestExecutor:
     """The owner of one link's open requests."""
 
     def __init__(
-        self, streams: ShardService, calls: CallExecutor, throttle: ReplyThrottle, drain: Callable[[], None]
+        self,
+        streams: ShardService,
+        calls: CallExecutor,
+        throttle: ReplyThrottle,
+        registry: LimitRegistry,
+        drain: Callable[[], None],
     ) -> None:
         """Create the executor. It calls ``drain`` if a read fails because the node is shutting down."""
         self._link = throttle.link
@@ -50,10 +56,8 @@ class RequestExecutor:
         self._throttle = throttle
         self._drain = drain
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._live_reads, self._other_requests = (
-            FairCapacity(MAX_REQUESTS, f"too many {kind} on one link: the limit is {MAX_REQUESTS}")
-            for kind in ("live reads", "requests")
-        )
+        self._live_reads = FairCapacity(Limit.LINK_LIVE_READS, MAX_REQUESTS, registry)
+        self._other_requests = FairCapacity(Limit.LINK_REQUESTS, MAX_REQUESTS, registry)
 
     def start(self, request: Request) -> None:
         """Start a task for the request, or reject it if the link or its principal has too many open requests."""
@@ -135,6 +139,6 @@ class RequestExecutor:
         check_size(reply)
         if self._link.small_backlog_bytes > MAX_SMALL_REPLY_BYTES // 2 and not isinstance(request, Follow):
             if not isinstance(request, Call):
-                raise Overloaded("too many replies are queued on the link to the node; retry the request later")
+                raise Overloaded(Limit.LINK_REPLY_BYTES)
             await self._throttle.wait_for_capacity(len(reply), request.id)
         return reply

@@ -9,12 +9,13 @@ import msgspec
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.routing.calls import CallTable
 from durable_streams_cluster.routing.channel import Channel
 from durable_streams_cluster.routing.endpoint import Endpoint
 from durable_streams_cluster.routing.link_calls import CallExecutor
 from durable_streams_cluster.routing.link_replies import ReplyThrottle
-from durable_streams_cluster.routing.link_requests import RequestExecutor
+from durable_streams_cluster.routing.link_requests import MAX_SMALL_REPLY_BYTES, RequestExecutor
 from durable_streams_cluster.routing.link_writes import UseTraceParent, WriteSubmitter
 from durable_streams_cluster.routing.messages import Cancel, ClientMessage, Credit, Hello, Request, ShardStatus, encode
 from durable_streams_cluster.routing.shard_service import ShardService
@@ -47,6 +48,10 @@ class LinkServer:
         self.use_trace_parent = use_trace_parent
         self.links: dict[ServerLink, None] = {}
         self._is_draining = False
+        metrics.limit_registry.register(Limit.LINK_REPLY_BYTES, self._measure_replies)
+
+    def _measure_replies(self) -> Usage:
+        return Usage(max((link.small_backlog_bytes for link in self.links), default=0), MAX_SMALL_REPLY_BYTES // 2)
 
     def accept(self, channel: Channel, streams: ShardService, calls: CallTable | None = None) -> "ServerLink":
         """Serve a link until it closes. The client is trusted: it may do whatever ``streams`` and ``calls`` allow."""
@@ -91,7 +96,9 @@ class ServerLink(Endpoint[ClientMessage]):
         self._throttle = ReplyThrottle(self, server.budget, server.metrics)
         self._writes = WriteSubmitter(self, streams, server.use_trace_parent, self._send_status, self._on_writes_ended)
         self._calls = CallExecutor(calls, self._throttle)
-        self._requests = RequestExecutor(streams, self._calls, self._throttle, self.drain)
+        self._requests = RequestExecutor(
+            streams, self._calls, self._throttle, server.metrics.limit_registry, self.drain
+        )
         self._closed = asyncio.Event()
 
     def drain(self) -> None:

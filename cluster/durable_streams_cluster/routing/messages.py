@@ -38,6 +38,7 @@ from durable_streams_cluster.common.errors import (
 )
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.streams.commands import CloseSession, WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
@@ -269,7 +270,6 @@ _ERROR_TYPES: dict[str, Any] = {
         DataLoss,
         Forbidden,
         OutcomeUnknown,
-        Overloaded,
         OverQuota,
         ShuttingDown,
         StorageFull,
@@ -302,6 +302,11 @@ def decode_result(kind: str, body: bytes) -> Any:
         return result
     if result.name == Unauthenticated.__name__:
         return Unauthenticated(str(result.arguments[0]), has_credentials=bool(result.arguments[1]))
+    if result.name == Overloaded.__name__:
+        limit_name, problem, retry_after_s = result.arguments
+        # A newer build may name a limit that this one does not know.
+        limit = Limit.__members__.get(str(limit_name), Limit.LINK_REQUESTS)
+        return Overloaded(limit, str(problem), int(retry_after_s))
     return _ERROR_TYPES[result.name](*result.arguments)
 
 
@@ -311,7 +316,9 @@ def _to_failure(error: ClusterError | BadRequest) -> _Failure:
     match error:
         case BadRequest():
             return _Failure(name, (error.field, error.rule, error.code))
-        case Overloaded() | StorageFull():
+        case Overloaded():
+            return _Failure(Overloaded.__name__, (error.limit.name, error.problem, error.retry_after_s))
+        case StorageFull():
             return _Failure(name, (str(error), error.retry_after_s))
         case Forbidden():
             return _Failure(name, (str(error), error.required_scope))

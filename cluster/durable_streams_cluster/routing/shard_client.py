@@ -35,6 +35,7 @@ from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.common.errors import OutcomeUnknown, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.routing.channel import Dialer
 from durable_streams_cluster.routing.client_link import ClientLink, Interrupted, OnFollowEnd
 from durable_streams_cluster.routing.connector import Connector
@@ -63,8 +64,6 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 
 QUEUE_TIMEOUT_S = 5.0
 """Time for which a call waits for a usable link. Reads and writes wait as long as they would for a leader on a node."""
-TAIL_CACHE_BUDGET_DIVISOR = 8
-"""The tail caches of a process may use 1/N of the memory budget, where N is this number."""
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
@@ -122,13 +121,16 @@ class ShardClient:
         )
         self._request_timeout_s = limits.proposal_timeout_s
         self._writes.traceparent = traceparent
-        self._write_shares = WriteShares(limits, self._writes.submit)
+        self._write_shares = WriteShares(limits, metrics.limit_registry, self._writes.submit)
         self.on_write_result = self._writes.on_result
         self._connector = Connector(shard, self._name, members, dial, self)
         self._reads = ReadCoalescer(self._read_upstream)
-        cache_bytes = limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR if cache_bytes is None else cache_bytes
+        cache_bytes = limits.shares.tail_cache_bytes if cache_bytes is None else cache_bytes
         self.tailers = TailerPool(self._follow, cache_bytes, metrics.delivery_sampler)
         self._page_budget = PageBudget(cache_bytes // 2, limits.write_timeout_s)  # Two size classes can wait.
+        metrics.limit_registry.register(Limit.PAGE_BYTES, self._page_budget.measure)
+        metrics.limit_registry.register(Limit.WRITES, self._writes.measure_count)
+        metrics.limit_registry.register(Limit.WRITE_BYTES, self._writes.measure_bytes)
         self._links: dict[ClientLink, None] = {}
         """The connector's link, and its predecessors that still have writes or calls in flight."""
         self._link: ClientLink | None = None

@@ -30,7 +30,7 @@ from durable_streams_cluster.routing.link_writes import UseTraceParent
 from durable_streams_cluster.routing.messages import ShardStatus
 from durable_streams_cluster.routing.metrics import collect_routing_metrics
 from durable_streams_cluster.routing.router import Router
-from durable_streams_cluster.routing.shard_client import TAIL_CACHE_BUDGET_DIVISOR, ShardClient
+from durable_streams_cluster.routing.shard_client import ShardClient
 from durable_streams_cluster.routing.shard_service import ShardService
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -141,7 +141,7 @@ class ShardedNode:
                     create_dialer(other, lambda: self.directory.deployment_id),
                     limits,
                     metrics,
-                    cache_bytes=limits.memory_budget // TAIL_CACHE_BUDGET_DIVISOR // (shard_count - 1),
+                    cache_bytes=limits.shares.tail_cache_bytes // (shard_count - 1),
                     traceparent=traceparent,
                     on_status_change=self._notify,
                     rng=rng,

@@ -27,6 +27,7 @@ from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, valida
 from durable_streams_cluster.common.errors import ClusterError, CorruptData, OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import MAX_COMMAND_BYTES, MIN_TRANSFER_BYTES_PER_S, URGENT_HEADROOM, Limits
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.routing.client_link import ClientLink
 from durable_streams_cluster.routing.messages import Write, encode
 from durable_streams_cluster.storage.codecs import Session, decode_outcome
@@ -147,6 +148,14 @@ class WriteQueue:
     def __len__(self) -> int:
         return len(self._queued) + len(self._sent)
 
+    def measure_count(self) -> Usage:
+        """Return the number of pending writes and its limit."""
+        return Usage(len(self), self._limits.max_pending_proposals)
+
+    def measure_bytes(self) -> Usage:
+        """Return the size of the pending writes and its limit."""
+        return Usage(self.inflight_bytes, self._limits.max_inflight_bytes)
+
     # --------------------------------------------------------------------------------------------------------- sending
 
     def submit(self, command: WriteCommand) -> WriteFuture:
@@ -193,8 +202,10 @@ class WriteQueue:
     def _check_overload(self, *, is_heartbeat: bool) -> None:
         """Raise Overloaded for a write that exceeds the limits, unless it is the only one or a heartbeat."""
         allowed_writes = URGENT_HEADROOM * self._limits.max_pending_proposals if is_heartbeat else 1
-        if len(self) >= allowed_writes:
-            raise Overloaded(f"too many writes are in flight to {self._name}; nothing was stored")
+        if len(self) < allowed_writes:
+            return
+        limit = Limit.WRITES if len(self) >= self._limits.max_pending_proposals else Limit.WRITE_BYTES
+        raise Overloaded(limit, f"too many writes are in flight to {self._name}; nothing was stored")
 
     async def _bind(self, write: _PendingWrite, bind: Callable[[], Awaitable[WriteCommand]]) -> None:
         """Replace the command of a queued write with the bound one. ``_fail_queued`` cancels this."""

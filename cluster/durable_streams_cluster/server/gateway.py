@@ -170,7 +170,7 @@ class Gateway:
         self.metrics = metrics
         self._supervisor = Supervisor(self.metrics)
         self._security = security
-        self.metrics.register(security.collect_metrics)
+        security.register_metrics(metrics)
         self._topology = TopologyWatcher(config.target, transport.watch_topology)
         self._dialer = GrpcLinkDialer(transport, self._topology)
         traceparent = current_traceparent if config.traces else None

@@ -131,7 +131,7 @@ class Node:
         self._span_factory = create_span_factory(enabled=config.traces)
         self._metrics = metrics
         self._metrics.shard = config.shard if config.shards > 1 else None
-        self._metrics.register(security.collect_metrics)
+        security.register_metrics(self._metrics)
         self._gc_monitor = GcPauseMonitor(environment.clock.monotonic_ns, self._metrics.gc_pause_seconds)
 
         self._core: NodeCore = NodeCore(

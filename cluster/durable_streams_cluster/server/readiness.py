@@ -59,7 +59,7 @@ def build_ops_server(
         limits,
         budget=budget,
         origins=None,
-        metrics=metrics,
+        metrics=Metrics(),  # The limits of this listener must not be mistaken for those of clients.
         unauthenticated=unauthenticated,
         name="ops",
         tls=certificates,

@@ -10,7 +10,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.limits import Limits, UnauthenticatedLimits
 from durable_streams_cluster.config.schema import TlsFiles
 from durable_streams_cluster.net.tls import TlsReloader
-from durable_streams_cluster.telemetry.metrics import Metric, gauge
+from durable_streams_cluster.telemetry.metrics import Metric, Metrics, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 POLL_INTERVAL_S = 1.0
@@ -66,8 +66,13 @@ class Security:
         """Return the HTTP listener's budget for clients without credentials, or None if authentication is disabled."""
         return UnauthenticatedLimits.for_http(limits) if self._auth is not None else None
 
-    def collect_metrics(self) -> Iterator[Metric]:
-        """Yield per-principal usage and certificate expiry times."""
+    def register_metrics(self, metrics: Metrics) -> None:
+        """Export the usage and the limits of principals, and the expiry times of certificates."""
+        metrics.register(self._collect_metrics)
+        if self.authenticator is not None:
+            self.authenticator.register_limits(metrics.limit_registry)
+
+    def _collect_metrics(self) -> Iterator[Metric]:
         if self.authenticator is not None:
             yield from self.authenticator.collect_metrics()
         certificates = {"clients": self.client_certificates, "peers": self.peer_certificates}

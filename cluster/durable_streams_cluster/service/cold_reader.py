@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.common.single_flight import retrieve_exception
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -41,7 +42,6 @@ MAX_WAIT_S = 4.0
 """Time limit for each wait for memory or for a download slot."""
 _BLOCK_OVERHEAD_BYTES = KIB
 _UNAVAILABLE = "cannot read old data: the bucket is unavailable"
-_OVERLOADED = "too many reads of data in the bucket are in progress; retry later, or raise memory-budget"
 
 
 class ColdReader:
@@ -66,6 +66,10 @@ class ColdReader:
         self._released = asyncio.Event()
         self._admission = WorkQueue()
         self._request_permits = WorkQueue(MAX_REQUESTS)
+        group.metrics.limit_registry.register(Limit.BUCKET_BYTES, self._measure)
+
+    def _measure(self) -> Usage:
+        return Usage(self._held_bytes + self._large_bytes, 2 * self._max_bytes)
 
     async def run(self, operation: Callable[[], Awaitable[T]], window_bytes: int = 0) -> T:
         """Run an operation, and repeat it whenever it has missed a block. The streams may change between attempts.
@@ -162,7 +166,7 @@ class ColdReader:
         if not held:
             await self._wait_for_memory(is_large=window[0].size > LARGE_BLOCK_BYTES)
         elif self._held_bytes + self._large_bytes - sum(map(_memory_bytes, held)) > 2 * self._max_bytes:
-            raise Overloaded(_OVERLOADED)  # Operations that hold blocks could wait for each other forever.
+            raise Overloaded(Limit.BUCKET_BYTES)  # Operations that hold blocks could wait for each other forever.
         self._hold(window)
         held += window
         self._start_downloads(window)

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import Overloaded, StorageError, Unavailable
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.driver.admission import PathReserved, StaleForkPoint
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.service.cold_reader import ColdReader
@@ -95,6 +96,15 @@ class ForkResolver:
         self._tasks: set[asyncio.Task[None]] = set()
         self.queues: dict[str, deque[QueuedWrite]] = {}
         """For the path of each pending fork, the queued writes in arrival order."""
+        group.metrics.limit_registry.register(Limit.PENDING_FORKS, self._measure_pending_forks)
+        group.metrics.limit_registry.register(Limit.WRITES_PER_FORK, self._measure_queues)
+
+    def _measure_pending_forks(self) -> Usage:
+        counts = (count for pending in self._owners.values() for count in pending.counts.values())
+        return Usage(max(counts, default=0), MAX_PENDING_FORKS)
+
+    def _measure_queues(self) -> Usage:
+        return Usage(max(map(len, self.queues.values()), default=0), MAX_QUEUED_WRITES)
 
     def enqueue_if_needed(self, command: WriteCommand, size: int) -> WriteFuture | None:
         """Queue a write if it creates a fork at an offset or across shards, or if its path has such a fork pending.
@@ -110,7 +120,7 @@ class ForkResolver:
         queue = self.queues.get(command.path)
         if queue is not None:
             if len(queue) >= MAX_QUEUED_WRITES:
-                raise Overloaded("too many writes are waiting for this fork to be created; nothing was stored")
+                raise Overloaded(Limit.WRITES_PER_FORK)
             self._group.reserve(command, size)
         elif self._is_slow_fork(command) or self._group.view.intent(command.path) is not None:
             owner = command.owner if isinstance(command, Create) else None
@@ -157,7 +167,7 @@ class ForkResolver:
         """Reserve the command's memory, and count it as a pending fork until ``_finish``. Return the awaited shard."""
         pending, shard = self._owners.get(owner) or _OwnerForks(), self._awaited_shard(command)
         if pending.counts[shard] >= MAX_PENDING_FORKS:
-            raise Overloaded("too many forks are pending; nothing was created")
+            raise Overloaded(Limit.PENDING_FORKS)
         self._group.reserve(command, size)
         self._owners[owner] = pending
         pending.counts[shard] += 1

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.service.scan import is_stored_data_unchanged
@@ -122,6 +123,10 @@ class InheritedReader:
             return segment.hi  # The caller detects the change too, and starts over.
         return await self.append_end(ref, meta, segment.hi)
 
+    def measure(self) -> Usage:
+        """Return the memory of the records that unfinished pages have fetched."""
+        return Usage(self._loaded_bytes, self._max_loaded_bytes)
+
     async def byte_at(self, meta: StreamMeta, position: int) -> bytes:
         """Return the byte at ``position``, which is retained, before ``meta.remote_upto`` and not compacted."""
         answer = await self._query(meta, meta.inherited_at(position), ReadRecords(position, position + 1, 1, 1))
@@ -149,7 +154,7 @@ class InheritedReader:
                 if answer.size > max_bytes and not records:  # The page consists of one large append.
                     answer = await self._query(meta, segment, ReadRecords(low, high, answer.size, 1))
                 if self._loaded_bytes - loaded_bytes > self._max_loaded_bytes:
-                    raise Overloaded("too many reads of data that forks inherit from other shards are in progress")
+                    raise Overloaded(Limit.INHERITED_BYTES)
                 size = _memory_bytes(answer)
                 loaded_bytes += size
                 self._loaded_bytes += size

@@ -45,6 +45,7 @@ from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
@@ -100,18 +101,6 @@ from durable_streams_cluster.telemetry.supervisor import Task
 AFTER_RESERVED = f"{RESERVED_PREFIX}\U0010ffff"
 """A path that sorts after all internal streams. A listing skips those streams by resuming after this path."""
 
-PAGE_BUDGET_DIVISOR = 16
-"""The pages of each size class that requests hold may use 1/N of the memory budget, where N is this number."""
-
-PAGE_CACHE_BUDGET_DIVISOR = 24
-"""The page cache may use 1/N of the memory budget. Its pages count against ``PageBudget``, so it must be smaller."""
-
-INHERITED_BUDGET_DIVISOR = 8
-"""The records that unfinished pages have fetched from other shards may use 1/N of the memory budget."""
-
-COLD_BUDGET_DIVISOR = 24
-"""The blocks that were downloaded from the bucket may use 1/N of the memory budget, and twice that under load."""
-
 LIST_SLICE = 32
 """Number of streams that a listing examines before it yields to the event loop."""
 
@@ -165,8 +154,9 @@ class LocalStreamService:
         self._group = group
         self._limits = limits
         self._policies = policies
-        self.cold = ColdReader(group, bucket, limits.memory_budget // COLD_BUDGET_DIVISOR)
-        self.inherited = InheritedReader(group.view, shards, limits.memory_budget // INHERITED_BUDGET_DIVISOR)
+        registry = group.metrics.limit_registry
+        self.cold = ColdReader(group, bucket, limits.shares.cold_block_bytes)
+        self.inherited = InheritedReader(group.view, shards, limits.shares.inherited_bytes)
         shards.serve(QUERY_SEGMENT, SegmentServer(group, self.cold, self._read_barrier).answer)
         self.retention = RetentionManager(group, policies, self.inherited)
         self.leases = LeaseManager(group)
@@ -197,18 +187,20 @@ class LocalStreamService:
         self._authenticator = authenticator
         self.remote_usage = RemoteUsage(shards, lambda: authenticator is not None and authenticator.has_owner_quotas)
         shards.serve_stream(WATCH_USAGE, UsageReporter(group).watch)
-        self._pages = PageCache(limits.memory_budget // PAGE_CACHE_BUDGET_DIVISOR)
+        self._pages = PageCache(limits.shares.page_cache_bytes)
         self._page_builds = SingleFlight[PageKey, Page | None]()
         self._listing_permits = WorkQueue(MAX_LISTINGS)
         self._listing_changes = ListingChangeLog(group, self._read_barrier)
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
-        self.page_budget = PageBudget(limits.memory_budget // PAGE_BUDGET_DIVISOR, limits.write_timeout_s)
+        self.page_budget = PageBudget(limits.shares.page_bytes, limits.write_timeout_s)
         # A write passes four stages in order: binding, prefix policies, owner quotas and fork resolution. Each stage
         # passes it on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
         self._submit_bound: _Stage = self._validate if policies else self._submit_validated
-        self._write_shares = WriteShares(limits, self._submit_within_share)
+        self._write_shares = WriteShares(limits, registry, self._submit_within_share)
         self.watches = LocalWatches(group.notifier, self._appended_page, group.metrics)
+        registry.register(Limit.PAGE_BYTES, self.page_budget.measure)
+        registry.register(Limit.INHERITED_BYTES, self.inherited.measure)
 
     # ------------------------------------------------------------------------------------------------------- writes
 
@@ -436,7 +428,9 @@ class LocalStreamService:
             if page is not None:
                 return page
             lookup = self.expiry.lookup_local(path)
-        raise Overloaded("cannot read the stream: it was trimmed or compacted during every attempt")
+        raise Overloaded(
+            Limit.READ_ATTEMPTS, "cannot read the stream: it was trimmed or compacted during every attempt"
+        )
 
     async def _explain_lost_segment(self, path: str, before: LookupResult, lost: SegmentLost) -> ReadRejected:
         """Report lost data only if the fork still exists. Deleting a fork also releases its segments."""

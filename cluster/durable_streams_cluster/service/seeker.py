@@ -11,6 +11,7 @@ from durable_streams_cluster.api.interface import OffsetGone, ReadRejected, Sinc
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.service.expiry import LookupResult
 from durable_streams_cluster.service.inherited import InheritedReader
@@ -81,7 +82,7 @@ class Seeker:
             if is_stored_data_unchanged(self._view, ref, meta):
                 return result
             lookup = self._lookup_local(path)
-        raise Overloaded(_TRIMMED)
+        raise Overloaded(Limit.READ_ATTEMPTS, _TRIMMED)
 
     async def _search_inherited(
         self, local: _LocalResult, at: Tail | Since, bounds: PageBounds
@@ -122,7 +123,7 @@ class Seeker:
                 is_valid = partial(is_stored_data_unchanged, self._view, *lookup)
                 if (result := await run_slices(self._search(*lookup, at, bounds), is_valid)) is not None:
                     return result
-        raise Overloaded(_TRIMMED)
+        raise Overloaded(Limit.READ_ATTEMPTS, _TRIMMED)
 
     def _search(
         self, ref: StreamRef, meta: StreamMeta, at: Tail | Since, bounds: PageBounds

@@ -23,6 +23,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.metrics_core import Metric as Metric  # noqa: PLC0414
 
 from durable_streams_cluster.common.clock import Clock, SystemClock
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.common.version import __version__
 
 PREFIX = "durable_streams_"
@@ -180,6 +181,7 @@ class Metrics:
         self.grpc_calls: defaultdict[tuple[str, str], int] = defaultdict(int)
         """Completed client calls, by method and status code."""
         self.cors_rejections = 0
+        self.limit_registry = LimitRegistry()
         self.http_request_seconds = defaultdict[str, Histogram](partial(Histogram, LATENCY_BUCKETS_S))
         """Latency by route name."""
         self.grpc_call_seconds = defaultdict[str, Histogram](partial(Histogram, LATENCY_BUCKETS_S))
@@ -217,9 +219,11 @@ class Metrics:
         """Include the collector's families in every scrape. Family names must be unique across collectors."""
         self._collectors.append(collector)
 
-    def count_request(self, method: str, status: int) -> None:
-        """Count one completed HTTP request. Unknown methods share the label value ``other``."""
+    def count_request(self, method: str, status: int, limit: Limit | None = None) -> None:
+        """Count one completed HTTP request, which ``limit`` may have rejected. Unknown methods count as ``other``."""
         self.http_requests[method if method in METHODS else "other", status] += 1
+        if limit is not None:
+            self.limit_registry.rejections[limit] += 1
 
     def count_cors_rejection(self, method: str) -> None:
         """Count one request that gets 403 because of its origin. It never reaches the application."""
@@ -278,8 +282,21 @@ class Metrics:
         yield gauge("live_readers", "Open live reads.", self.live_readers, "mode")
         yield self.event_loop_lag_seconds.family("event_loop_lag_seconds", "Timer delay of the event loop.")
         yield self.gc_pause_seconds.family("gc_pause_seconds", "Pauses caused by Python's garbage collector.")
+        yield from self._limit_families()
         for collector in self._collectors:
             yield from collector()
+
+    def _limit_families(self) -> Iterator[Metric]:
+        # Every limit has a series from the start, so that ``rate`` includes its first rejections.
+        rejections = {limit.label: self.limit_registry.rejections[limit] for limit in Limit}
+        rejections_help = "Requests that a limit has rejected, and connections or data that it has dropped."
+        yield counter("limit_rejections", rejections_help, rejections, "limit")
+        usages = self.limit_registry.measure()
+        used = {limit.label: usage.used for limit, usage in usages.items()}
+        used_help = "Use of a limit. For a limit per principal, call or link, the use of the fullest one."
+        yield gauge("limit_used", used_help, used, "limit")
+        capacities = {limit.label: usage.capacity for limit, usage in usages.items()}
+        yield gauge("limit_capacity", "Capacity of a limit; 0 if it is not configured.", capacities, "limit")
 
 
 class GcPauseMonitor:

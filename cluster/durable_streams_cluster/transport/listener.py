@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import MAX_INBOUND_LINKS, PEER_CONNECTIONS, PeerLimits, UnauthenticatedLimits
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.config.schema import Address, parse_address
 from durable_streams_cluster.net.listener import Acceptor, listen
 from durable_streams_cluster.net.tls import TlsReloader
@@ -123,7 +124,10 @@ class PeerListener:
         """The connections of other shards. They have their own limit, so that they cannot displace this shard's."""
         self.on_link: OnLink | None = None
         """The handler of links. While it is None, they are rejected."""
-        self._unauthenticated = UnauthenticatedPool(UnauthenticatedLimits(connections=PEER_CONNECTIONS))
+        # The handshakes of peers must not be mistaken for clients without credentials, so they have their own registry.
+        self._unauthenticated = UnauthenticatedPool(
+            UnauthenticatedLimits(connections=PEER_CONNECTIONS), LimitRegistry()
+        )
         """The connections that have not sent a valid first frame."""
         self._established: dict[tuple[NodeId, Lane], tuple[PeerIdentity, _InboundConnection]] = {}
         self._last_logged_rejection: dict[str, str] = {}

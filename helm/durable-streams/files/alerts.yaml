@@ -150,13 +150,14 @@ groups:
           description: Likely causes are a missing leader, a full disk or restarting nodes. Check the other alerts.
       - alert: DurableStreamsOverloaded
         expr: >-
-          sum by (namespace, job) (rate(durable_streams_http_requests_total{status="429"}[5m]))
-          / sum by (namespace, job) (rate(durable_streams_http_requests_total[5m])) > 0.05
+          sum by (namespace, job, limit) (rate(durable_streams_limit_rejections_total[5m]))
+          / ignoring (limit) group_left sum by (namespace, job)
+          (rate(durable_streams_http_requests_total[5m]) or rate(durable_streams_grpc_calls_total[5m])) > 0.05
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of HTTP requests are being rejected with 429."
-          description: For read load, add gateways. For write load, give the leader more CPU or use faster disks.
+          summary: "The limit {{ $labels.limit }} is rejecting {{ $value | humanizePercentage }} of requests."
+          description: The runbook gives the action for each group of limits.
       - alert: DurableStreamsHighEventLoopLag
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, shard, pod, instance, le)

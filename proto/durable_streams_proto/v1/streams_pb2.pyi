@@ -1859,6 +1859,7 @@ class Error(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     CLOSED_FIELD_NUMBER: _builtins.int
     MAX_LEASES_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
     code: Global___Error.Code.ValueType
     message: _builtins.str
     """A human-readable explanation, with the remedy if it is not obvious."""
@@ -1877,6 +1878,8 @@ class Error(_message.Message):
     stream_seq: _builtins.bytes
     closed: _builtins.bool
     max_leases: _builtins.int
+    limit: _builtins.str
+    """For OVERLOADED, the name of the limit that has been reached."""
     @_builtins.property
     def detail(self) -> _any_pb2.Any:
         """The typed error of another service, such as a SubscriptionError."""
@@ -1900,10 +1903,11 @@ class Error(_message.Message):
         detail: _any_pb2.Any | None = ...,
         closed: _builtins.bool = ...,
         max_leases: _builtins.int = ...,
+        limit: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "max_bytes", b"max_bytes", "max_leases", b"max_leases", "maybe_applied", b"maybe_applied", "message", b"message", "offset", b"offset", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "code", b"code", "content_type", b"content_type", "detail", b"detail", "epoch", b"epoch", "expected_seq", b"expected_seq", "field", b"field", "limit", b"limit", "max_bytes", b"max_bytes", "max_leases", b"max_leases", "maybe_applied", b"maybe_applied", "message", b"message", "offset", b"offset", "received_seq", b"received_seq", "retry_after_ms", b"retry_after_ms", "retryable", b"retryable", "stream_seq", b"stream_seq"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

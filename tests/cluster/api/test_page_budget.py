@@ -7,8 +7,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected
 from durable_streams_cluster.common.errors import Overloaded
-from durable_streams_cluster.common.limits import MIB, MIN_MEMORY_BUDGET, Limits
-from durable_streams_cluster.service.local import PAGE_BUDGET_DIVISOR
+from durable_streams_cluster.common.limits import MIB, MIN_MEMORY_BUDGET, Limits, MemoryShares
 from durable_streams_cluster.streams.commands import Delete, Trim
 from durable_streams_cluster.streams.outcomes import Appended, NotFound
 from tests.support.virtual_time_node import World, append, content, create, settle, start_node
@@ -16,7 +15,7 @@ from tests.support.virtual_time_node import World, append, content, create, sett
 pytestmark = pytest.mark.loop("virtual")
 
 LIMITS = Limits(memory_budget=MIN_MEMORY_BUDGET, max_inflight_bytes=16 * MIB)
-HUGE = b"x" * (MIN_MEMORY_BUDGET // PAGE_BUDGET_DIVISOR)
+HUGE = b"x" * MemoryShares.from_budget(MIN_MEMORY_BUDGET).page_bytes
 """An append that uses up the budget of its size class."""
 
 
@@ -63,7 +62,7 @@ async def test_huge_pages_do_not_delay_ordinary_ones(size: int) -> None:
 
 async def test_read_fails_if_memory_never_becomes_free() -> None:
     world, _held = await hold_budget()
-    with pytest.raises(Overloaded, match="memory-budget"):
+    with pytest.raises(Overloaded, match="limit: page_bytes"):
         await world.streams.read("b", OffsetSentinel.START)
 
 

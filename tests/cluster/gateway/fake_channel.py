@@ -17,6 +17,7 @@ from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.gateway.dialer import GrpcLinkDialer
 from durable_streams_cluster.gateway.shards import ShardConnections
@@ -188,7 +189,7 @@ class FakeStub:
         try:
             return await call
         except (RpcFailure, BadRequest, ClusterError) as error:
-            raise to_rpc_error(encode_error(error)) from None
+            raise to_rpc_error(encode_error(error, LimitRegistry())) from None
 
     def abort_calls(self) -> None:
         """Abort all open calls."""

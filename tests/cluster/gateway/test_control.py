@@ -14,6 +14,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Principal
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.gateway.control import MAX_ATTEMPTS, ControlClient
 from durable_streams_cluster.grpc_api.control_link import MAX_OPEN_BYTES, MAX_REQUEST_BYTES, ControlHandlers
 from durable_streams_cluster.routing.broadcast_relay import GATEWAY_QUEUE_BYTES, LISTEN, PUBLISH, GatewayBroadcasts
@@ -52,7 +53,7 @@ class Cluster(Participant):
         self.servers = {name: self._new_server(name) for name in self.knows_leader}
 
     def new_handlers(self) -> ControlHandlers:
-        return ControlHandlers([self._register], UNRESTRICTED_PRINCIPAL)
+        return ControlHandlers([self._register], UNRESTRICTED_PRINCIPAL, LimitRegistry())
 
     @asynccontextmanager
     async def gateway(self) -> AsyncIterator[tuple[ControlClient, Participant]]:

@@ -9,6 +9,7 @@ import pytest
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import StreamInfo
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.features.yjs.paths import BINARY, Document
 from durable_streams_cluster.features.yjs.writer import UpdateWriter
 from durable_streams_cluster.streams.commands import (
@@ -131,7 +132,7 @@ async def test_yjs_update_spares_recreated_document() -> None:
         document, node = Document("service", "doc"), gateway.world
         create_document = Create(document.log_path, BINARY, None, None, False, b"", None)
         await gateway.streams.submit(create_document)
-        writer = UpdateWriter(gateway.streams, InlineMerger(), node.limits, node.clock)  # type: ignore[arg-type]
+        writer = UpdateWriter(gateway.streams, InlineMerger(), node.limits, LimitRegistry(), node.clock)  # type: ignore[arg-type]
         future = await withhold_reply(gateway, writer.append(document, {}, b"\x02\x00\x00"))
         await node.streams.submit(Delete(document.log_path))
         await node.streams.submit(create_document)

@@ -26,6 +26,7 @@ from durable_streams_cluster.api.validation import INVALID_JSON, TOO_LARGE, BadR
 from durable_streams_cluster.common import errors
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import MAX_SAFE_INTEGER, MAX_TTL_S
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.grpc_api import codec as streams_wire
 from durable_streams_cluster.grpc_api import errors as grpc_status
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
@@ -83,7 +84,7 @@ READ_REJECTIONS: Mapping[type, st.SearchStrategy[Any]] = {
 }
 SECONDS = st.integers(1, 3600)
 CLUSTER_ERRORS: Mapping[type, st.SearchStrategy[ClusterError]] = {
-    errors.Overloaded: st.builds(errors.Overloaded, TEXTS, SECONDS),
+    errors.Overloaded: st.builds(errors.Overloaded, st.sampled_from(Limit), TEXTS, SECONDS),
     errors.StorageFull: st.builds(errors.StorageFull, TEXTS, SECONDS),
 } | {
     kind: st.builds(kind, TEXTS)
@@ -141,14 +142,14 @@ def test_cluster_error_round_trips(error: ClusterError) -> None:
     assert (result.maybe_applied, str(result)) == (error.maybe_applied, str(error))
     assert isinstance(result, errors.OverQuota) == isinstance(error, errors.OverQuota)
     assert responses.from_error(result) == responses.from_error(error)
-    in_sdk = to_sdk_error(grpc_status.encode_error(error))
+    in_sdk = to_sdk_error(grpc_status.encode_error(error, LimitRegistry()))
     assert (in_sdk.maybe_applied, str(in_sdk)) == (error.maybe_applied, str(error))
     assert (in_sdk.code == "quota_exceeded") == isinstance(error, errors.OverQuota)
 
 
 @given(BAD_REQUESTS)
 def test_bad_request_round_trips(error: BadRequest) -> None:
-    result, in_sdk = over_link(error), to_sdk_error(grpc_status.encode_error(error))
+    result, in_sdk = over_link(error), to_sdk_error(grpc_status.encode_error(error, LimitRegistry()))
     assert isinstance(result, BadRequest)
     assert (result.field, result.rule, result.code) == (error.field, error.rule, error.code)
     assert isinstance(in_sdk, BadRequestError)

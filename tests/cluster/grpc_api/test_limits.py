@@ -97,10 +97,10 @@ async def test_closes_connection_with_unread_response(
 
 async def test_limits_request_bytes_of_open_calls() -> None:
     padding = pb.AppendRequest(body=bytes(600 * KIB)).SerializeToString()  # Unknown fields of a TopologyRequest.
-    async with grpc_node(grpc_limits=GrpcLimits(unfinished_bytes=MIB)) as node:
+    async with grpc_node(grpc_limits=GrpcLimits(open_call_bytes=MIB)) as node:
         first = node.stub.WatchTopology(pb.TopologyRequest.FromString(padding))
         await first.read()
-        with pytest.raises(grpc.aio.AioRpcError, match="too many calls with large requests"):
+        with pytest.raises(grpc.aio.AioRpcError, match="limit: open_call_bytes"):
             await node.stub.WatchTopology(pb.TopologyRequest.FromString(padding)).read()
         await node.stub.WatchTopology(pb.TopologyRequest()).read()
 

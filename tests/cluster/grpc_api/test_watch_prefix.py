@@ -10,6 +10,7 @@ import pytest
 from durable_streams_cluster.auth.authenticator import Credentials
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.grpc_api.auth import Caller
 from durable_streams_cluster.grpc_api.handlers import StreamsBackend
@@ -76,7 +77,7 @@ async def block(_: Any) -> None:
 
 
 async def reject(_: Any) -> None:
-    raise Overloaded("too many response bytes are buffered")
+    raise Overloaded(Limit.WRITES, "too many response bytes are buffered")
 
 
 @pytest.mark.loop("virtual")

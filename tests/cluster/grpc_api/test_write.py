@@ -12,6 +12,7 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.grpc_api import write
 from durable_streams_cluster.grpc_api.fields import MAX_ITEMS
 from durable_streams_cluster.grpc_api.sender import ResponseSender
@@ -172,7 +173,12 @@ async def test_reports_deferred_validation_error() -> None:
         return next(incoming)
 
     write_call = WriteCall(
-        handler, ANONYMOUS, send, Metrics().commit_sampler, ResponseSender(ResponseBudget(Limits()), 30)
+        handler,
+        ANONYMOUS,
+        send,
+        Metrics().commit_sampler,
+        ResponseSender(ResponseBudget(Limits()), 30),
+        LimitRegistry(),
     )
     run_task = asyncio.ensure_future(write_call.run(read))
     await wait_until(lambda: write_call._in_flight == 1)

@@ -7,6 +7,7 @@ import pytest
 
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.http_api.mount import MountedApp
 from durable_streams_cluster.streams.commands import Trim
 from tests.regression.http_helpers import close, delete, get, post, put, response_offset, start_request
@@ -168,7 +169,8 @@ async def test_cacheable_reads_ignore_id(query: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "status", "retry_ms"), [(Unavailable("no leader"), 503, 1000), (Overloaded("busy", 7), 429, 7000)]
+    ("error", "status", "retry_ms"),
+    [(Unavailable("no leader"), 503, 1000), (Overloaded(Limit.WRITES, "busy", 7), 429, 7000)],
 )
 async def test_only_event_source_gets_200_for_transient_error(
     error: ClusterError, status: int, retry_ms: int, monkeypatch: pytest.MonkeyPatch

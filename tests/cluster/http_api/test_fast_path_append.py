@@ -10,6 +10,7 @@ import pytest
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.path_cache import MAX_CACHED_PATH_LENGTH
 from durable_streams_cluster.http_server.connection import MAX_AWAITED_BODY_BYTES
 from durable_streams_cluster.streams.commands import Append
@@ -261,7 +262,7 @@ async def test_drops_response_to_disconnected_client() -> None:
 @pytest.mark.parametrize("synchronous", [True, False])
 @pytest.mark.parametrize(
     ("error", "status"),
-    [(Overloaded("overloaded"), 429), (OutcomeUnknown("leader lost"), 409), (RuntimeError("a bug"), 500)],
+    [(Overloaded(Limit.WRITES, "overloaded"), 429), (OutcomeUnknown("leader lost"), 409), (RuntimeError("a bug"), 500)],
 )
 async def test_maps_failure_to_status(
     error: Exception, status: int, synchronous: bool, caplog: pytest.LogCaptureFixture

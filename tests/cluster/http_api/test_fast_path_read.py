@@ -11,6 +11,7 @@ import pytest
 from durable_streams_cluster.api.interface import BadOffset, OffsetGone, OffsetSentinel, Page, ReadRejected
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound, SoftDeleted
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -102,7 +103,7 @@ RESULTS: list[ReadResult] = [
     BadOffset(),
     OffsetGone(Offset(1, 7)),
     Unavailable("no leader yet"),
-    Overloaded("later"),
+    Overloaded(Limit.WRITES, "later"),
 ]
 
 

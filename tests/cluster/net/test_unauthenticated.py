@@ -7,13 +7,16 @@ from functools import partial
 import pytest
 
 from durable_streams_cluster.common.limits import UnauthenticatedLimits
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.net.unauthenticated import GRACE_S, UnauthenticatedPool
 
 pytestmark = pytest.mark.loop("virtual")
 
 
 def new_pool(now_s: Callable[[], float] = lambda: 0.0) -> UnauthenticatedPool:
-    return UnauthenticatedPool(UnauthenticatedLimits(connections=2, buffered_bytes=100, permits_per_s=10), now_s)
+    return UnauthenticatedPool(
+        UnauthenticatedLimits(connections=2, buffered_bytes=100, permits_per_s=10), LimitRegistry(), now_s
+    )
 
 
 def add_all(pool: UnauthenticatedPool, *names: str) -> list[str]:

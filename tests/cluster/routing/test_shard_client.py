@@ -22,6 +22,7 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
 )
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.routing import link_requests
 from durable_streams_cluster.routing.client_link import DEAD_AFTER_S
 from durable_streams_cluster.routing.endpoint import MAX_BACKLOG_BYTES, TICK_S
@@ -131,7 +132,13 @@ async def test_results_equal_those_of_the_local_service() -> None:
 
 
 @pytest.mark.parametrize(
-    "error", [OverQuota("full"), Overloaded("busy", 60), BadRequest("body", "is wrong", "code"), Unavailable("no")]
+    "error",
+    [
+        OverQuota("full"),
+        Overloaded(Limit.WRITES, "busy", 60),
+        BadRequest("body", "is wrong", "code"),
+        Unavailable("no"),
+    ],
 )
 async def test_errors_keep_their_type_and_fields(error: Exception) -> None:
     async with running_link() as link:

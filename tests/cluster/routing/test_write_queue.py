@@ -12,6 +12,7 @@ from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.replica import sessions
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.messages import encode
@@ -137,7 +138,7 @@ async def test_copy_that_arrives_after_the_resent_write_is_rejected() -> None:
 async def test_rejected_write_is_not_resent_after_a_later_one_was_applied() -> None:
     async with running_link() as link:
         link.channels["a"].other.delay_s = LOST_S
-        intercept_first(link, lambda _: failed(Overloaded("busy")))
+        intercept_first(link, lambda _: failed(Overloaded(Limit.WRITES, "busy")))
         rejected, applied = submit_appends(link.client, b"1", b"2")
         await asyncio.sleep(0.5)
         link.channels["a"].sever()

@@ -9,12 +9,12 @@ from durable_streams_cluster.api.interface import BytePosition, OffsetSentinel, 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import DataLoss, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
-from durable_streams_cluster.service import local
 from durable_streams_cluster.streams import blocks, packing
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork, Trim, WriteCommand
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Created
 from tests.cluster.cold_tier.harness import BODY, ColdNode, start_cold_node
+from tests.support.memory_shares import override_shares
 from tests.support.virtual_time_node import append, create, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -50,7 +50,7 @@ async def test_long_read_prefetches_within_memory_limit() -> None:
     node.bucket.is_down = False
     assert await node.content("log") == b"".join(bodies)
     assert node.bucket.requests["get"] <= 20
-    assert sum(map(len, node.view.cold_blocks.values())) <= Limits().memory_budget // local.COLD_BUDGET_DIVISOR
+    assert sum(map(len, node.view.cold_blocks.values())) <= Limits().shares.cold_block_bytes
 
 
 @pytest.mark.parametrize("start", [Tail(790), Since(0)], ids=["backward scan", "search by time"])
@@ -100,7 +100,7 @@ async def test_outage_fails_cold_reads_without_naming_the_bucket() -> None:
 async def test_hanging_bucket_delays_no_other_read_and_bounds_abandoned_downloads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(local, "COLD_BUDGET_DIVISOR", Limits().memory_budget // (5 * KIB))
+    override_shares(monkeypatch, cold_block_bytes=5 * KIB)
     node = await start_cold_node()
     for number in range(30):
         await node.write(f"chat{number}")
@@ -119,7 +119,7 @@ async def test_hanging_bucket_delays_no_other_read_and_bounds_abandoned_download
 
 
 async def test_large_blocks_load_one_at_a_time_and_do_not_delay_small_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local, "COLD_BUDGET_DIVISOR", Limits().memory_budget // MIB)
+    override_shares(monkeypatch, cold_block_bytes=MIB)
     node, rng = await start_cold_node(), Random(1)
     for path in "ab":
         await node.write(path, 1, lambda: rng.randbytes(3 * MIB))
@@ -187,8 +187,7 @@ def draw_command(rng: Random, node: ColdNode, path: str, offsets: list[Offset]) 
 async def test_service_answers_as_without_a_bucket(monkeypatch: pytest.MonkeyPatch, rng_seed: int) -> None:
     monkeypatch.setattr(blocks, "MAX_BLOCK_APPENDS", 5)
     monkeypatch.setattr(packing, "MIN_PACK_BYTES", 1)
-    monkeypatch.setattr(local, "COLD_BUDGET_DIVISOR", Limits().memory_budget // (2 * KIB))
-    monkeypatch.setattr(local, "PAGE_CACHE_BUDGET_DIVISOR", 512 * MIB)
+    override_shares(monkeypatch, cold_block_bytes=2 * KIB, page_cache_bytes=1)
     rng, cold, plain = Random(rng_seed), await start_cold_node(), await start_node()
     offsets: list[Offset] = []
     times_ms = [0]

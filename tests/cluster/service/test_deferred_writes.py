@@ -6,13 +6,14 @@ import pytest
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.service.deferred_writes import DeferredWrites
 from durable_streams_cluster.streams.commands import Delete, WriteCommand
 
 pytestmark = pytest.mark.loop("virtual")
 
 
-@pytest.mark.parametrize(("error", "submitted"), [(Unavailable("no leader"), 0), (Overloaded("busy"), 2)])
+@pytest.mark.parametrize(("error", "submitted"), [(Unavailable("no leader"), 0), (Overloaded(Limit.WRITES, "busy"), 2)])
 async def test_only_an_outage_fails_the_waiting_writes(error: Exception, submitted: int) -> None:
     """Regression: without a quorum, an append after a delete waited for the timeouts of both."""
     group, submit = Mock(), Mock(return_value=WriteFuture())

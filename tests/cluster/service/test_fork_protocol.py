@@ -357,7 +357,7 @@ async def test_forks_that_wait_for_one_shard_do_not_block_others(
 
         blocked_source = family.path if is_inherited else family.source
         blocked = [fork(name, blocked_source) for name in "ab"]
-        with pytest.raises(Overloaded, match="too many forks"):
+        with pytest.raises(Overloaded, match="limit: pending_forks"):
             fork("c", blocked_source)
         sources = [deployment.path_on(shard, "healthy") for shard in (1, 2)]
         for source in sources:

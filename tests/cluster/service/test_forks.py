@@ -137,7 +137,7 @@ async def test_limits_pending_forks_and_queued_writes(monkeypatch: pytest.Monkey
     world = await start_node()
     await world.streams.submit(replace(create("s"), content_type=JSON, body=NUMBERS))
     created = [world.streams.submit(fork(1, f"f{number}")) for number in range(3)]
-    with pytest.raises(Overloaded, match="nothing was created"):
+    with pytest.raises(Overloaded, match="limit: pending_forks"):
         world.streams.submit(fork(1))
     fork_append = Append("f0", JSON, b"2", False, None, None)
     created += [world.streams.submit(fork_append)]

@@ -23,7 +23,6 @@ from durable_streams_cluster.api.interface import (
 )
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, Unavailable
-from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.features.state.routes import StateView
 from durable_streams_cluster.http_api.requests import decode_read
@@ -38,6 +37,7 @@ from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMet
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created, NotFound, Trimmed
 from tests.support.asgi import Exchange, parse
+from tests.support.memory_shares import override_shares
 from tests.support.packing import pack
 from tests.support.records import end_positions
 from tests.support.sharded import Deployment, ShardNode, running_shards
@@ -415,7 +415,7 @@ async def test_read_starts_over_if_fork_changes_during_query(change: str, monkey
 
 
 async def test_rejects_read_while_other_pages_hold_too_much_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(local, "INHERITED_BUDGET_DIVISOR", Limits().memory_budget)
+    override_shares(monkeypatch, inherited_bytes=1)
     async with running_shards(2) as deployment:
         _, path = await build_chain(deployment, (0, [b"a"]), (1, []))
         streams = deployment.shards[1].local

@@ -97,7 +97,7 @@ async def test_in_flight_bytes_and_operations_are_limited_and_released() -> None
     world.disk.hold = True
     small = [asyncio.ensure_future(world.streams.submit(append("s"))) for _ in range(5)]
     await settle()
-    with pytest.raises(Overloaded, match="too many proposals"):
+    with pytest.raises(Overloaded, match="too many writes in flight"):
         await world.streams.submit(append("s"))
     world.disk.release()
     await asyncio.gather(*small)

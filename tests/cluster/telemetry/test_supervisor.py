@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from durable_streams_cluster.common.errors import Overloaded, StorageError
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.service.background import BackgroundTasks
 from tests.support.virtual_time_node import start_node
 
@@ -12,7 +13,9 @@ pytestmark = pytest.mark.loop("virtual")
 
 
 @pytest.mark.parametrize("is_leader_task", [False, True])
-@pytest.mark.parametrize(("error", "outcome"), [(KeyError("bug"), "failed"), (Overloaded("busy"), "postponed")])
+@pytest.mark.parametrize(
+    ("error", "outcome"), [(KeyError("bug"), "failed"), (Overloaded(Limit.WRITES, "busy"), "postponed")]
+)
 async def test_counts_logs_and_restarts_failing_task(
     caplog: pytest.LogCaptureFixture, error: Exception, outcome: str, is_leader_task: bool
 ) -> None:

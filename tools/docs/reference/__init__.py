@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from tools.docs.reference import cli, errors, grpc, http_operations, metrics, sdk, settings
+from tools.docs.reference import cli, errors, grpc, http_operations, limits, metrics, sdk, settings
 from tools.docs.reference.source import ROOT, GenerationError
 
 DIRECTORY = ROOT / "docs" / "reference"
@@ -18,6 +18,7 @@ PAGES: Mapping[str, Callable[[], Mapping[str, str]]] = {
     "errors.md": errors.blocks,
     "grpc.md": grpc.blocks,
     "http-operations.md": http_operations.blocks,
+    "limits.md": limits.blocks,
     "metrics.md": metrics.blocks,
     "settings.md": settings.blocks,
     **{f"sdk/{page}.md": partial(sdk.blocks, page) for page in sdk.PAGES},

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from random import Random
 from uuid import UUID
@@ -11,8 +10,10 @@ from uuid import UUID
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Overloaded, OverQuota, ShuttingDown
+from durable_streams_cluster.common.errors import ClusterError, OverQuota, ShuttingDown
+from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress.allowlist import Target
 from durable_streams_cluster.egress.client import UpstreamResponse
@@ -28,7 +29,7 @@ from durable_streams_cluster.features.proxy.metadata import (
 from durable_streams_cluster.features.proxy.recorder import ResponseRecorder
 from durable_streams_cluster.features.proxy.upstream import UpstreamCaller
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
-from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
+from durable_streams_cluster.telemetry.metrics import Metric, counter
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 
 log = logging.getLogger(__name__)
@@ -52,6 +53,7 @@ class ResponseManager:
         upstream: UpstreamCaller,
         streams: StreamService,
         limits: Limits,
+        registry: LimitRegistry,
         clock: Clock,
         rng: Random,
         supervisor: Supervisor,
@@ -65,9 +67,8 @@ class ResponseManager:
         self._supervisor = supervisor
         self._recorders: dict[str, tuple[ResponseRecorder, asyncio.Task[ResponseOutcome]]] = {}
         self._outcomes = {outcome.value: 0 for outcome in ResponseOutcome}
-        self._pending_requests = 0
-        self._permits_by_owner = Counter[str | None]()
-        """The number of pending requests and recorders of each owner."""
+        self._permits = FairCapacity(Limit.PROXY_REQUESTS, config.max_requests, registry)
+        """One permit for each pending request and for each recorder."""
         self._permit_released = asyncio.Event()
         self._draining = False
         self.metadata = ResponseMetadataStore(streams)
@@ -116,35 +117,19 @@ class ResponseManager:
 
     @contextlib.contextmanager
     def _reserve_permit(self, principal: Principal) -> Iterator[None]:
-        """Reserve capacity for one upstream request. Raises Overloaded or ShuttingDown.
-
-        An owner gets another permit only while it holds fewer than are free. One owner can therefore take half of the
-        permits, and the next one half of the rest. Principals without an owner name cannot be told apart and have no
-        such limit.
-        """
+        """Reserve capacity for one upstream request. Raises Overloaded or ShuttingDown."""
         if self._draining:
             raise ShuttingDown("this node is shutting down; the upstream request was not sent")
-        limit, owner = self._config.max_requests, principal.owner()
-        free, held = limit - self._pending_requests - len(self._recorders), self._permits_by_owner[owner]
-        if free <= 0:
-            raise Overloaded(f"too many upstream requests in flight (limit {limit}); the request was not sent")
-        if owner is not None and held >= free:
-            raise Overloaded(
-                f"this principal has too many upstream requests in flight ({held}); the request was not sent"
-            )
-        self._pending_requests += 1
-        self._permits_by_owner[owner] += 1
+        owner = principal.owner()
+        self._permits.reserve(owner)
         try:
             yield
         finally:
-            self._pending_requests -= 1
             self._release_permit(owner)
 
     def _release_permit(self, owner: str | None) -> None:
+        self._permits.release(owner)
         self._permit_released.set()
-        self._permits_by_owner[owner] -= 1
-        if not self._permits_by_owner[owner]:
-            del self._permits_by_owner[owner]
 
     async def _check_quota(self, principal: Principal, auth: HttpAuthenticator) -> None:
         """Check that the principal's quota allows another recording, before the upstream request is sent.
@@ -192,7 +177,7 @@ class ResponseManager:
         recorder = ResponseRecorder(self._streams, self.metadata, response_id, upstream, principal, auth, *size_limits)
         task = asyncio.create_task(recorder.run(), name="proxy recorder")
         self._recorders[response_id] = recorder, task
-        self._permits_by_owner[principal.owner()] += 1
+        self._permits.charge(principal.owner())
         task.add_done_callback(lambda done: self._on_recorder_done(response_id, principal.owner(), done))
         return Recording(response_id, expires_s)
 
@@ -207,8 +192,6 @@ class ResponseManager:
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the metrics of recordings."""
-        in_flight_help = "Upstream requests and recordings in flight, which proxy.max-requests limits."
-        yield gauge("proxy_requests_in_flight", in_flight_help, self._pending_requests + len(self._recorders))
         yield counter("proxy_recordings", "Finished recordings of responses, by outcome.", self._outcomes, "outcome")
 
     def drain(self) -> None:
@@ -220,7 +203,7 @@ class ResponseManager:
         self.drain()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s - FINAL_FLUSH_S):
-                while self._permits_by_owner:
+                while self._permits.used:
                     self._permit_released.clear()
                     await self._permit_released.wait()
         for recorder, _ in self._recorders.values():

@@ -15,7 +15,14 @@ def build_proxy(context: NodeContext | GatewayContext, upstream_client: Upstream
     config, streams, clock = context.config.proxy, context.streams, context.clock
     upstream = UpstreamCaller(upstream_client, clock.monotonic_ns)
     responses = ResponseManager(
-        config, upstream, streams, context.config.limits, clock, context.rng, context.supervisor
+        config,
+        upstream,
+        streams,
+        context.config.limits,
+        context.metrics.limit_registry,
+        clock,
+        context.rng,
+        context.supervisor,
     )
     context.metrics.register(upstream.collect_metrics)
     context.metrics.register(responses.collect_metrics)

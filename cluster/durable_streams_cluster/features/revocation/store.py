@@ -17,6 +17,7 @@ from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, Revocatio
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown, Unavailable
 from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.streams.commands import Append, Create, Trim
 from durable_streams_cluster.streams.outcomes import Appended, NotFound
@@ -51,6 +52,10 @@ class RevocationStore:
         self._clock = clock
         self._offset: ReadStart = OffsetSentinel.START
         self._staleness_timer: asyncio.TimerHandle | None = None
+
+    def measure(self) -> Usage:
+        """Return the number of revoked subjects and its limit."""
+        return Usage(len(self._revoked.cutoffs), MAX_SUBJECTS)
 
     async def revoke(self, subject: str, issued_before_s: float | None) -> None:
         """Durably revoke a subject's tokens that were issued before a Unix time, which defaults to now.
@@ -107,7 +112,7 @@ class RevocationStore:
         cutoff_s = sorted(self._revoked.cutoffs.values())[MAX_SUBJECTS // 10]
         if (wait_s := cutoff_s + MIN_EVICTION_AGE_S - now_s) > 0:
             message = f"the revocation list is full ({MAX_SUBJECTS} subjects); retry later, or rotate the signing key"
-            raise Overloaded(message, int(wait_s) + 1)
+            raise Overloaded(Limit.REVOKED_SUBJECTS, message, int(wait_s) + 1)
         await self._append([(ALL_SUBJECTS, cutoff_s)])
         log.warning("revocation list is full; revoked all old tokens", extra={"fields": {"issued_before": cutoff_s}})
 

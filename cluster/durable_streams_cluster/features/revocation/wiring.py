@@ -3,6 +3,7 @@
 from functools import partial
 
 from durable_streams_cluster.auth.revocation_list import RevocationList
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.revocation.handlers import build_routes, serve_rpc
 from durable_streams_cluster.features.revocation.store import RevocationStore
@@ -16,6 +17,7 @@ def _build(context: NodeContext | GatewayContext) -> Contribution:
     # A process without authentication still stores revocations, because a gateway may enforce them.
     revoked = auth.revocation_list if auth is not None else RevocationList()
     store = RevocationStore(context.streams, revoked, context.clock)
+    context.metrics.limit_registry.register(Limit.REVOKED_SUBJECTS, store.measure)
     return Contribution(
         http=[partial(build_routes, store)],
         rpc_handlers={f"{SERVICE.full_name}.Revoke": partial(serve_rpc, store)},

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from itertools import islice
 
-from durable_streams_cluster.common.limits import MIB, RESERVED_PREFIX
+from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.config.prefix_policies import Policies
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.state.superseded import SupersededIndex
@@ -40,8 +40,6 @@ from durable_streams_cluster.streams.view import RecordTime
 
 MIN_EVENT_AGE_MS = 60_000
 """Minimum age of an event before it is compacted, so that a client that waits for its own write still sees it."""
-MAX_INDEX_BYTES = 64 * MIB
-"""Memory budget for the index of one compaction. It holds two million changed rows; more need several compactions."""
 ACTIVE_GROWTH, IDLE_GROWTH = 0.5, 0.1
 """The new data that triggers a compaction, relative to the compacted prefix, for an active and for an idle stream."""
 YIELD_EVERY = 50
@@ -68,14 +66,14 @@ class _PrefixBuilder:
         self._uncompacted_start = _uncompacted_start(meta)
         self._index = SupersededIndex(secrets.token_bytes(16))
 
-    async def build_index(self, upto: int) -> int:
-        """Index the uncompacted events up to byte position ``upto``. Return the position reached within the budget."""
+    async def build_index(self, upto: int, max_bytes: int) -> int:
+        """Index the uncompacted events up to byte ``upto``, within ``max_bytes``. Return the position reached."""
         async for end, body in scan_appends(
             self._view, self._ref, self._meta, self._uncompacted_start, upto, self._cold
         ):
             for _ in self._index.add(body):
                 await asyncio.sleep(PAUSE_S)
-            if self._index.size_bytes >= MAX_INDEX_BYTES:
+            if self._index.size_bytes >= max_bytes:
                 return end
         return upto
 
@@ -133,8 +131,9 @@ class _PrefixBuilder:
 class StateCompactor:
     """Leader task that compacts state streams."""
 
-    def __init__(self, group: GroupHandle, policies: Policies, cold: ColdReader) -> None:
+    def __init__(self, group: GroupHandle, policies: Policies, cold: ColdReader, max_index_bytes: int) -> None:
         self._group = group
+        self._max_index_bytes = max_index_bytes
         self._cold = cold
         self._policies = policies
         self._view = self._group.view
@@ -234,7 +233,7 @@ class StateCompactor:
     async def _compact(self, path: str, ref: StreamRef, meta: StreamMeta, upto: int, stored_ms: int) -> None:
         """Compact a stream up to byte position ``upto``, or as far as the index fits in memory."""
         builder = _PrefixBuilder(self._view, self._cold, ref, meta)
-        upto = await builder.build_index(upto)
+        upto = await builder.build_index(upto, self._max_index_bytes)
         expired_upto = compaction.tombstone_horizon(meta.compacted_prefix, self._group.cluster_time_ms())
         head = await builder.choose_head(expired_upto, upto)
         size = await self._rewriter.rewrite(

@@ -35,7 +35,8 @@ def validate_events(command: Create | Append, policy: Policy) -> Iterator[None]:
 
 
 def _on_node(context: NodeContext) -> Contribution:
-    compactor = StateCompactor(context.group, context.config.policies, context.local.cold)
+    max_index_bytes = context.config.limits.shares.state_index_bytes
+    compactor = StateCompactor(context.group, context.config.policies, context.local.cold, max_index_bytes)
     has_remote_data = context.shards.slots.shard_count > 1 or context.config.bucket is not None
     return Contribution(
         http=[partial(http_routes, context.streams, has_remote_data=has_remote_data)],

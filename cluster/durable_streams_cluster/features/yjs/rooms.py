@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart
 from durable_streams_cluster.api.watch import NotificationQueue, Notify, PathWatch
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.limits import KIB, MIB
+from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.features.yjs.paths import BINARY
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.view import Record
@@ -24,8 +25,6 @@ MAX_ROOM_BYTES = 256 * KIB
 """Size limit of one room. The latest update is retained even if it exceeds this limit."""
 MAX_ROOM_UPDATES = 10_000
 """Limit on the number of updates in one room. Each read scans them, however small they are."""
-MAX_TOTAL_BYTES = 64 * MIB
-"""Size limit of all rooms together."""
 MIN_NOTIFY_INTERVAL_S, LISTENERS_AT_1S_INTERVAL = 0.02, 1000
 """Throttling of notifications.
 
@@ -55,8 +54,12 @@ class Rooms:
     A room's name starts with the path of its document, followed by ``?``.
     """
 
-    def __init__(self, clock: Clock, publish: Callable[[str, bytes], None]) -> None:
-        """Create the rooms. ``publish`` broadcasts a local update to the other processes."""
+    def __init__(
+        self, clock: Clock, publish: Callable[[str, bytes], None], max_bytes: int, registry: LimitRegistry
+    ) -> None:
+        """Create the rooms, which retain at most ``max_bytes``. ``publish`` sends an update to the other processes."""
+        self._max_bytes = max_bytes
+        self._registry = registry
         self._clock = clock
         self._publish = publish
         self._generation = clock.wall_ms()
@@ -67,6 +70,7 @@ class Rooms:
         """Bytes currently retained in all rooms."""
         self._received_bytes = 0
         """Total bytes received. A new room starts here, after all offsets of any earlier room with its name."""
+        registry.register(Limit.AWARENESS_BYTES, lambda: Usage(self._retained_bytes, max_bytes))
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the awareness metrics."""
@@ -88,7 +92,7 @@ class Rooms:
         self._retained_bytes += len(update)
         self._received_bytes += len(update)
         self._evict_room(room, now_ms)
-        if self._retained_bytes > MAX_TOTAL_BYTES:
+        if self._retained_bytes > self._max_bytes:
             self.evict()
         if room.listeners and room.notify_timer is None:
             loop = asyncio.get_running_loop()
@@ -110,7 +114,8 @@ class Rooms:
         for name, room in list(self._rooms.items()):
             self._evict_room(room, now_ms)
             self._remove_if_empty(name, room)
-        if self._retained_bytes > MAX_TOTAL_BYTES:
+        if self._retained_bytes > self._max_bytes:
+            self._registry.rejections[Limit.AWARENESS_BYTES] += 1
             self._evict_largest_documents()
 
     def _evict_largest_documents(self) -> None:
@@ -125,7 +130,7 @@ class Rooms:
             sizes[document] += room.end - room.start
             names[document].append(name)
         for document, _ in sizes.most_common():
-            if self._retained_bytes <= MAX_TOTAL_BYTES // 2:
+            if self._retained_bytes <= self._max_bytes // 2:
                 break
             for name in names[document]:
                 self.clear(name)

@@ -18,8 +18,8 @@ from durable_streams_cluster.http_api.live import LiveReads
 
 def _serve_documents(context: NodeContext | GatewayContext, validator: MergePool) -> Contribution:
     streams, limits, clock = context.streams, context.config.limits, context.clock
-    rooms = Rooms(clock, context.publish)
-    writer = UpdateWriter(streams, validator, limits, clock)
+    rooms = Rooms(clock, context.publish, limits.shares.awareness_bytes, context.metrics.limit_registry)
+    writer = UpdateWriter(streams, validator, limits, context.metrics.limit_registry, clock)
     context.metrics.register(rooms.collect_metrics)
     context.metrics.register(writer.collect_metrics)
 

@@ -22,6 +22,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, Limits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.common.work_queue import SIZE_CLASSES, size_class
 from durable_streams_cluster.features.yjs import merge_worker
 from durable_streams_cluster.features.yjs.merge_process import MergePool
@@ -48,13 +49,15 @@ def is_close(headers: Headers) -> bool:
 class UpdateWriter:
     """Writer that validates updates and appends them to the streams of their documents."""
 
-    def __init__(self, streams: StreamService, merger: MergePool, limits: Limits, clock: Clock) -> None:
+    def __init__(
+        self, streams: StreamService, merger: MergePool, limits: Limits, registry: LimitRegistry, clock: Clock
+    ) -> None:
         """Create the writer. ``merger`` validates large bodies outside the event loop."""
         self._streams = streams
         self._merger = merger
         self._clock = clock
         self._inflight_bytes = [
-            FairCapacity(limits.max_inflight_bytes // 2, "too many Yjs updates are in flight") for _ in SIZE_CLASSES
+            FairCapacity(Limit.YJS_UPDATE_BYTES, limits.max_inflight_bytes // 2, registry) for _ in SIZE_CLASSES
         ]
         """Total size of the updates that are being validated or stored, by size class.
 

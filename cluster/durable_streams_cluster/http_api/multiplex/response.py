@@ -21,6 +21,7 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Forbidden, Overloaded, ShuttingDown
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, Limits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import responses, sse
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
@@ -64,22 +65,26 @@ class MultiplexedReads:
         auth: HttpAuthenticator,
         budget: ResponseBudget,
         limits: Limits,
+        registry: LimitRegistry,
         clock: Clock,
     ) -> None:
         self.streams = streams
         self.serve_read = serve_read
         self.auth = auth
         self.starts = WorkQueue(STARTS_PER_ITERATION)
-        self.known_streams = prefix_watch.create_known_streams_limit()
+        self.known_streams = prefix_watch.create_known_streams_limit(limits, registry)
+        self.registry = registry
         self._budget = budget
         self._limits = limits
         self.clock = clock
-        self._reads, self._anonymous_reads = (
-            FairCapacity(limit, f"too many multiplexed reads{kind} in this process: the limit is {limit}")
-            for limit, kind in ((MAX_READS_PER_NODE, ""), (MAX_ANONYMOUS_READS, " without credentials"))
-        )
+        self._reads = FairCapacity(Limit.MULTIPLEXED_READS, MAX_READS_PER_NODE, registry)
+        self._anonymous_reads = FairCapacity(Limit.UNAUTHENTICATED_READS, MAX_ANONYMOUS_READS, registry)
         self._responses: set[_Response] = set()
         self._is_draining = False
+        registry.register(Limit.READS_PER_REQUEST, self._measure_open_reads)
+
+    def _measure_open_reads(self) -> Usage:
+        return Usage(max((response.open_read_count for response in self._responses), default=0), MAX_OPEN_READS)
 
     def drain(self) -> None:
         """End all responses and reject new requests, so that their clients resume on another node."""
@@ -184,6 +189,8 @@ class _Response:
         if error.status == 401 and not self._principal.is_anonymous:
             self.end()  # The client's next request gets the status.
             return
+        if error.limit is not None:
+            self._shared.registry.rejections[error.limit] += 1
         fields = {"status": error.status, **_error_fields(error), "retrying": error.status in RETRY_STATUSES}
         await self._outbox.put("error", label, fields)
 
@@ -199,6 +206,11 @@ class _Response:
 
     # --- Streams.
 
+    @property
+    def open_read_count(self) -> int:
+        """The number of streams that are being read."""
+        return len(self._open_reads)
+
     async def _add_streams(self, entries: list[StreamEntry]) -> None:
         for entry in entries:
             await self._add_read(StreamRead(entry, self._outbox))
@@ -212,7 +224,9 @@ class _Response:
 
     def _start_read(self, read: StreamRead) -> None:
         if len(self._open_reads) >= MAX_OPEN_READS:
-            raise Overloaded(f"too many open streams in one request: the limit is {MAX_OPEN_READS}")
+            raise Overloaded(
+                Limit.READS_PER_REQUEST, f"too many open streams in one request: the limit is {MAX_OPEN_READS}"
+            )
         self._capacity.reserve(self._principal_name)
         task = self._group.create_task(self._read(read))
         self._open_reads[read.label] = read, task

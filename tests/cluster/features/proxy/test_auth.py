@@ -10,6 +10,7 @@ from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S
 from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.streams.commands import Append
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -107,7 +108,7 @@ async def test_response_that_fills_quota_ends_as_too_large() -> None:
 
 @pytest.mark.parametrize("status", [200, 500], ids=["recorded", "forwarded"])
 async def test_one_principal_cannot_hold_all_permits(status: int) -> None:
-    world, responses = await start_node(), [FakeResponse(status) for _ in range(5)]
+    world, responses = await start_node(), [FakeResponse(status) for _ in range(6)]
     proxy = ProxyProcess(world, *responses, authenticator=make_authenticator(world), max_requests=4)
 
     async def start(subject: str) -> int | None:
@@ -115,7 +116,7 @@ async def test_one_principal_cannot_hold_all_permits(status: int) -> None:
         await asyncio.sleep(1)
         return exchange.status
 
-    assert [await start("ann") for _ in range(4)] == [status, status, 429, 429]
+    assert [await start("ann") for _ in range(4)] == [status, status, status, 429]
     assert await start("bob") == status
     for response in responses[:2]:
         response.end()
@@ -128,7 +129,11 @@ async def test_recording_survives_overload_with_long_retry_delay(monkeypatch: py
     proxy = make_process(world, upstream)
     url = await proxy.create_response()
     with monkeypatch.context() as patch:
-        patch.setattr(world.streams, "submit", divert(world.streams, Append, Mock(side_effect=Overloaded("busy", 60))))
+        patch.setattr(
+            world.streams,
+            "submit",
+            divert(world.streams, Append, Mock(side_effect=Overloaded(Limit.WRITES, "busy", 60))),
+        )
         upstream.emit(b"all").end()
         await asyncio.sleep(1)
     await asyncio.sleep(2)

@@ -17,7 +17,7 @@ async def test_counts_upstream_requests_and_recordings() -> None:
     proxy = ProxyProcess(await start_node(), upstream, UpstreamTimeout("no response"))
     await proxy.create_response()
     await proxy.request(CREATE_REQUEST)
-    assert scrape(proxy.metrics)["proxy_requests_in_flight{}"] == 1
+    assert scrape(proxy.metrics)["limit_used{limit=proxy_requests}"] == 1
     upstream.end()
     await asyncio.sleep(1)
     samples = scrape(proxy.metrics)

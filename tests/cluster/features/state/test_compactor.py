@@ -15,6 +15,7 @@ from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Pa
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Overloaded, StorageError, StorageFull
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.config.prefix_policies import parse_policies
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES
 from durable_streams_cluster.features.state import compactor
@@ -52,7 +53,7 @@ class StateWorld(World):
             validators=[validate_events],
             shards=SingleShardCalls(),
         )
-        self.compactor = compactor.StateCompactor(self.driver.group, policies, self.streams.cold)
+        self.compactor = compactor.StateCompactor(self.driver.group, policies, self.streams.cold, 1 << 20)
 
     async def compact_due_streams(self) -> None:
         await self.compactor.scan()
@@ -209,7 +210,7 @@ async def test_storage_error_stops_node(monkeypatch: pytest.MonkeyPatch) -> None
 
 async def test_compacts_in_several_passes_if_rows_exceed_index_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_compactor() as world:
-        monkeypatch.setattr(compactor, "MAX_INDEX_BYTES", 1_000)
+        monkeypatch.setattr(world.compactor, "_max_index_bytes", 1_000)
         for number in range(300):
             await write(world, build_change("upsert", "t", str(number % 100), {"n": number, "x": "x" * 50}))
         expected, _ = await read(world)
@@ -276,7 +277,7 @@ async def test_retries_proposal_when_overloaded(monkeypatch: pytest.MonkeyPatch)
         def propose_when_overloaded(command: Any, size: int = COMMAND_OVERHEAD_BYTES) -> Any:
             if rejections_left[0]:
                 rejections_left[0] -= 1
-                raise Overloaded("too many writes in flight")
+                raise Overloaded(Limit.WRITES, "too many writes in flight")
             return propose(command, size)
 
         monkeypatch.setattr(world.driver.group, "propose", propose_when_overloaded)
@@ -445,7 +446,9 @@ async def test_new_leader_finds_request(was_restarted: bool, monkeypatch: pytest
             patch.setattr(type(world.driver.group), "is_leader", False)
             await set_metadata(world, str(tail))
         if was_restarted:
-            world.compactor = compactor.StateCompactor(world.driver.group, parse_policies(""), world.streams.cold)
+            world.compactor = compactor.StateCompactor(
+                world.driver.group, parse_policies(""), world.streams.cold, 1 << 20
+            )
         task = asyncio.ensure_future(world.compactor.queue.run())
         for _ in range(3):
             assert b"secret" in await content(world, PATH)

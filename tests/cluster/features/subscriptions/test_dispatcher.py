@@ -7,6 +7,7 @@ import pytest
 
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown, Overloaded
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.egress.errors import UpstreamUnreachable
 from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
@@ -424,7 +425,7 @@ async def test_retries_rejected_write(spec: dict[str, Any], monkeypatch: pytest.
         def append_when_overloaded(command: Append) -> Any:
             if command.path != "a/1" and len(rejected) < 4:
                 rejected.append(command.path)
-                raise Overloaded("too many writes in flight")
+                raise Overloaded(Limit.WRITES, "too many writes in flight")
             return append(command)
 
         monkeypatch.setattr(node.world.streams, "submit", divert(node.world.streams, Append, append_when_overloaded))

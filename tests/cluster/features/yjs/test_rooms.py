@@ -6,16 +6,18 @@ from collections.abc import Callable
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
-from durable_streams_cluster.features.yjs import rooms as module
+from durable_streams_cluster.common.named_limits import LimitRegistry
 from durable_streams_cluster.features.yjs.rooms import MAX_ROOM_BYTES, RETENTION_MS, Rooms
 from durable_streams_cluster.streams.offsets import Offset
 from tests.support.virtual_time_node import SimulatedClock
 
 pytestmark = pytest.mark.loop("virtual")
 
+MAX_BYTES = 32 * MAX_ROOM_BYTES
 
-def make_rooms(publish: Callable[[str, bytes], None] = lambda *_: None) -> Rooms:
-    return Rooms(SimulatedClock(), publish)
+
+def make_rooms(publish: Callable[[str, bytes], None] = lambda *_: None, max_bytes: int = MAX_BYTES) -> Rooms:
+    return Rooms(SimulatedClock(), publish, max_bytes, LimitRegistry())
 
 
 async def read_updates(
@@ -99,20 +101,17 @@ async def test_enforces_room_and_total_size_limits() -> None:
     assert len(await read_updates(rooms)) == 2
     rooms.publish("a", b"y" * (2 * MAX_ROOM_BYTES))
     assert len(await read_updates(rooms)) == 1, "the latest update is always retained"
-    original_limit, module.MAX_TOTAL_BYTES = module.MAX_TOTAL_BYTES, MAX_ROOM_BYTES
-    try:
-        for number in range(5):
-            rooms.publish(f"b{number}", b"x" * (MAX_ROOM_BYTES // 2))
-            assert rooms._retained_bytes <= MAX_ROOM_BYTES
-    finally:
-        module.MAX_TOTAL_BYTES = original_limit
+    rooms = make_rooms(max_bytes=MAX_ROOM_BYTES)
+    for number in range(5):
+        rooms.publish(f"b{number}", b"x" * (MAX_ROOM_BYTES // 2))
+        assert rooms._retained_bytes <= MAX_ROOM_BYTES
 
 
 async def test_flood_of_one_document_keeps_updates_of_others() -> None:
     rooms = make_rooms()
     rooms.publish("quiet?default", bytes(2 * MAX_ROOM_BYTES))
     update = bytes(MAX_ROOM_BYTES)
-    for number in range(2 * module.MAX_TOTAL_BYTES // len(update)):
+    for number in range(2 * MAX_BYTES // len(update)):
         rooms.publish(f"flooded?{number}", update)
     assert rooms.is_in_use("quiet?default")
     assert not rooms.is_in_use("flooded?0")

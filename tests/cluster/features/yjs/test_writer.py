@@ -15,6 +15,7 @@ from durable_streams_cluster.common.errors import (
     Unavailable,
 )
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry
 from durable_streams_cluster.features.yjs.paths import Document
 from durable_streams_cluster.features.yjs.writer import RETRY_TIMEOUT_S, UpdateWriter
 from durable_streams_cluster.streams.commands import Append
@@ -50,11 +51,11 @@ class FlakyStreamService:
 
 
 def make_writer(streams: FlakyStreamService, **limits: int) -> UpdateWriter:
-    return UpdateWriter(streams, InlineMerger(), replace(Limits(), **limits), SimulatedClock())  # type: ignore[arg-type]
+    return UpdateWriter(streams, InlineMerger(), replace(Limits(), **limits), LimitRegistry(), SimulatedClock())  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
-    "error", [Unavailable("no leader"), Overloaded("queue full"), OutcomeUnknown("leader crashed")]
+    "error", [Unavailable("no leader"), Overloaded(Limit.WRITES, "queue full"), OutcomeUnknown("leader crashed")]
 )
 async def test_retries_transient_errors(error: ClusterError) -> None:
     streams = FlakyStreamService(error, 20)

@@ -14,6 +14,7 @@ from durable_streams_cluster.service import listing_changes
 from durable_streams_cluster.streams.commands import Delete, Fork
 from tests.cluster.auth.factories import POLICY, STATIC_TOKEN
 from tests.cluster.http_api.test_auth import start_authenticated_app, token
+from tests.support.memory_shares import override_shares
 from tests.support.multiplex import MultiplexedRead
 from tests.support.sharded import running_shards
 from tests.support.virtual_time_node import append, create, start_node
@@ -212,7 +213,7 @@ async def test_prefix_with_too_many_streams_fails_alone(monkeypatch: pytest.Monk
 
 
 async def test_discovery_waits_while_the_memory_for_known_streams_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefix_watch, "MAX_KNOWN_BYTES", 1000)
+    override_shares(monkeypatch, followed_stream_bytes=1000)
     world = await start_node()
     paths = [f"runs/{name * 60}" for name in "ab"]
     for path in paths:

@@ -1,0 +1,138 @@
+"""The memory that a node or gateway needs under normal load, and the ceiling that its limits add up to."""
+
+from dataclasses import dataclass
+
+from durable_streams_cluster.common.limits import (
+    GRPC_CALLS,
+    KIB,
+    MAX_READS_PER_NODE,
+    MIB,
+    GrpcLimits,
+    Limits,
+    UnauthenticatedLimits,
+    grpc_connections,
+)
+from durable_streams_cluster.config.gateway import GatewayConfig
+from durable_streams_cluster.config.host import shard_config
+from durable_streams_cluster.config.node import Config
+
+IDLE_PROCESS_BYTES = 90 * MIB
+"""The interpreter, the libraries and the threads of one process."""
+FIXED_CACHE_BYTES = 96 * MIB
+"""The caches and queues whose sizes do not depend on the budget: paths, principals, stream metadata, producer states,
+decoded blocks, notifications and messages to peers."""
+STATE_VIEW_BYTES = 56 * MIB
+"""The materialization of the largest history that ``view=state`` reads."""
+CONNECTION_BYTES = 24 * KIB
+TLS_CONNECTION_BYTES = 64 * KIB
+GRPC_CALL_BYTES = 16 * KIB
+SHARED_READ_BYTES = 4 * KIB
+"""One live read in a ``Follow`` call or in a multiplexed read."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryPlan:
+    """The memory of all processes of a node or gateway, in bytes.
+
+    Attributes:
+        normal_bytes: The need under normal load, excluding connections.
+        connection_bytes: The need of each waiting connection.
+        shares: The most that each component can hold.
+    """
+
+    normal_bytes: int
+    connection_bytes: int
+    shares: dict[str, int]
+
+    @property
+    def ceiling_bytes(self) -> int:
+        """The need if every limit is reached at once."""
+        return sum(self.shares.values())
+
+    def to_comments(self) -> str:
+        """Return the plan as TOML comments."""
+        lines = [
+            f"Memory under normal load: {to_mib(self.normal_bytes)} MiB, "
+            f"plus {self.connection_bytes // KIB} KiB per waiting connection.",
+            f"Memory ceiling: {to_mib(self.ceiling_bytes)} MiB, if every limit is reached at once:",
+            *(f"{to_mib(size):8} MiB  {name}" for name, size in self.shares.items()),
+        ]
+        return "".join(f"# {line}\n" for line in lines)
+
+
+def to_mib(size: int) -> int:
+    """Return a size in MiB, rounded up."""
+    return -(-size // MIB)
+
+
+def plan_memory(config: Config | GatewayConfig) -> MemoryPlan:
+    """Return the plan for a configuration, including the processes of its shards or workers."""
+    if isinstance(config, GatewayConfig):
+        process_count = config.workers
+    elif config.is_supervisor:
+        process_count = config.shards
+        config = shard_config(config, 0, config.data_dir)
+    else:
+        process_count = 1
+    limits = config.limits
+    connection_bytes = CONNECTION_BYTES if config.tls is None else TLS_CONNECTION_BYTES
+    shares = {"Interpreter and fixed caches": IDLE_PROCESS_BYTES + FIXED_CACHE_BYTES}
+    if isinstance(config, Config):
+        shares |= _plan_storage(config)
+    if isinstance(config, GatewayConfig) or config.shards > 1:
+        # The pages that requests hold may use as much as the caches, plus one page in each of two size classes.
+        shares["Pages of other processes"] = 2 * limits.shares.tail_cache_bytes + 2 * limits.max_append_bytes
+    shares |= _plan_requests(limits, connection_bytes)
+    if isinstance(config, Config) or config.grpc is not None:
+        shares |= _plan_grpc(limits, connection_bytes)
+    shares = {name: process_count * size for name, size in shares.items()}
+    normal_bytes = process_count * (limits.memory_budget + IDLE_PROCESS_BYTES)
+    if process_count > 1:
+        shares["Supervising process"] = IDLE_PROCESS_BYTES
+    return MemoryPlan(normal_bytes, connection_bytes, shares)
+
+
+def _plan_storage(config: Config) -> dict[str, int]:
+    shares = config.limits.shares
+    plan = {
+        "Block cache": shares.cache_bytes,
+        "Memtables": 4 * shares.flush_bytes,
+        # Each of the two size classes may exceed its share by one page.
+        "Pages": 2 * (shares.page_bytes + config.limits.max_append_bytes),
+        "Index of a state compaction": shares.state_index_bytes,
+    }
+    if config.shards > 1:
+        plan["Inherited data of forks"] = shares.inherited_bytes
+    if config.bucket is not None:
+        plan["Bucket transfers"] = 2 * shares.cold_block_bytes + 5 * shares.cold_object_bytes
+    return plan
+
+
+def _plan_requests(limits: Limits, connection_bytes: int) -> dict[str, int]:
+    shares = limits.shares
+    return {
+        "Writes in flight": 3 * limits.max_inflight_bytes,
+        # Three size classes each have half of the limit.
+        "Yjs updates and awareness": 3 * limits.max_inflight_bytes // 2 + shares.awareness_bytes,
+        # Stalled responses are dropped at three times the budget. The reserves of principals add one append.
+        "Unsent responses": 3 * limits.max_unsent_bytes + limits.max_append_bytes,
+        "State views": STATE_VIEW_BYTES,
+        "Multiplexed reads": MAX_READS_PER_NODE * SHARED_READ_BYTES + shares.followed_stream_bytes,
+        "HTTP connections": limits.max_connections * connection_bytes,
+        "HTTP clients without credentials": (
+            UnauthenticatedLimits.for_http(limits).buffered_bytes + limits.max_append_bytes
+        ),
+    }
+
+
+def _plan_grpc(limits: Limits, connection_bytes: int) -> dict[str, int]:
+    grpc = GrpcLimits.from_limits(limits)
+    return {
+        "gRPC connections and calls": (
+            grpc_connections(limits.max_connections) * connection_bytes + GRPC_CALLS * GRPC_CALL_BYTES
+        ),
+        # The relay stops reading unfinished messages at one and a half times their budget.
+        "gRPC requests": 3 * grpc.unfinished_bytes // 2 + grpc.open_call_bytes,
+        "gRPC live reads": MAX_READS_PER_NODE * SHARED_READ_BYTES + limits.shares.followed_stream_bytes,
+        "gRPC clients without credentials": UnauthenticatedLimits.for_grpc(grpc).buffered_bytes,
+    }
