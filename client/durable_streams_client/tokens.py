@@ -52,7 +52,7 @@ def mint(
         create: The paths that the holder may create.
         subscribe: The paths that the holder may watch with subscriptions, which also require ``read``.
         allow: Further scopes in the auth file's syntax, with percent-encoded paths: ``delete:chats/42``,
-            ``list:chats/``, ``revoke`` or ``admin``.
+            ``list:chats/``, ``revoke``, ``delegate`` or ``admin``.
         subject: The principal's name. Limits apply per subject, or per token if there is no subject. Only a token
             with a subject can be revoked, with ``Client.revoke_tokens``.
         ttl_s: The token's lifetime, in seconds.

@@ -7,7 +7,10 @@ from urllib.parse import unquote
 Operation = Literal["create", "append", "read", "delete", "list", "subscribe"]
 OPERATIONS: tuple[Operation, ...] = get_args(Operation)
 ALL, WILDCARD, ADMIN, PROXY, REVOKE = "all", "*", "admin", "proxy", "revoke"
-PATHLESS_SCOPES = (ADMIN, PROXY, REVOKE)
+DELEGATE = "delegate"
+PATHLESS_SCOPES = (ADMIN, PROXY, REVOKE, DELEGATE)
+TENANTS_PREFIX = "tenants/"
+"""The streams of the tenant NAME are under ``tenants/NAME/``."""
 OPERATOR_SUBJECT = "operator"
 """The subject of the ``admin`` tokens that commands mint for themselves."""
 
@@ -22,7 +25,7 @@ def parse_path_scope(text: str) -> tuple[tuple[str, ...], str]:
     names, colon, encoded_path = text.partition(":")
     if not colon:
         raise ValueError(
-            f"invalid scope {text!r}: expected OPERATION:PATH (such as read:chats/), admin, proxy or revoke"
+            f"invalid scope {text!r}: expected OPERATION:PATH (such as read:chats/), admin, proxy, revoke or delegate"
         )
     operations = tuple(OPERATIONS if names == ALL else names.split("+"))
     for name in operations:

@@ -49,6 +49,9 @@ class Credentials(NamedTuple):
     """The names in the client certificate, already verified by the TLS handshake."""
 
 
+_CacheKey = Credentials | CredentialRef | tuple[Principal, str]
+
+
 class Authenticator:
     """Authenticates the requests to a node or gateway against the current policy."""
 
@@ -59,7 +62,7 @@ class Authenticator:
         self._epoch = PolicyEpoch()
         self._subject_epochs = WeakValueDictionary[str, PolicyEpoch]()
         """The epochs of revocable tokens, by revocation key, so that a logout invalidates no other principal."""
-        self._principals: dict[Credentials | CredentialRef, Principal] = {}
+        self._principals: dict[_CacheKey, Principal] = {}
         self._rate_limiters = WeakValueDictionary[str, RateLimiter]()
         """The rate limiters that a principal or ``_depleted_limiters`` still refers to, by principal name."""
         self._depleted_limiters: list[RateLimiter] = []
@@ -155,6 +158,18 @@ class Authenticator:
             return await self.authenticate(credentials)  # The policy or keys changed during a JWKS fetch.
         return self._cache(credentials, principal)
 
+    def delegate(self, backend: Principal, user: str) -> Principal:
+        """Return the principal of a backend's user, or the backend itself if it is not trusted to name users."""
+        if backend.is_anonymous or not backend.scopes.may_delegate:
+            return backend
+        if (principal := self._principals.get((backend, user))) is not None:
+            return principal
+        principal = backend.for_user(user)
+        if backend.rate_limiter is not None:
+            assert principal.name is not None
+            principal.rate_limiter = self._get_rate_limiter(principal.name, backend.rate_limiter.limits, backend.scopes)
+        return self._cache((backend, user), principal)  # The cache keeps the rate limiter alive between requests.
+
     async def resolve(self, credential: CredentialRef) -> Principal:
         """Return the principal that a previously authenticated credential has under the current policy.
 
@@ -198,7 +213,7 @@ class Authenticator:
         keys = await self._jwks.get(issuer)
         return any(key.fingerprint == key_fingerprint and key.algorithm in issuer.algorithms for key in keys)
 
-    def _cache(self, key: Credentials | CredentialRef, principal: Principal) -> Principal:
+    def _cache(self, key: _CacheKey, principal: Principal) -> Principal:
         if len(self._principals) >= MAX_CACHED_PRINCIPALS:
             self._clear_cache()
         self._principals[key] = principal

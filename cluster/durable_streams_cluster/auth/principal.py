@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
@@ -49,11 +49,18 @@ class Principal:
     """None if authentication is disabled."""
     credential: CredentialRef = ANONYMOUS_CREDENTIAL
     """The reference to store with anything that acts later on this principal's authority."""
+    is_delegated: bool = False
+    """Whether this is one user of a backend. It has the backend's credential and scopes, but its own limits."""
     is_anonymous: bool = field(init=False)
     """Whether the caller presented no credentials, so that responses to it are public."""
 
     def __post_init__(self) -> None:
         self.is_anonymous = self.credential == ANONYMOUS_CREDENTIAL
+
+    def for_user(self, user: str) -> "Principal":
+        """Return the principal of one of this backend's users. The caller must give it a rate limiter of its own."""
+        # No other principal has a line feed in its name, because an unprintable subject is replaced by its digest.
+        return replace(self, name=f"{self.name or ''}\n{user}", is_delegated=True)
 
     def owner(self) -> str | None:
         """Return the owner to record for a stream that this principal creates. A gateway itself owns nothing."""

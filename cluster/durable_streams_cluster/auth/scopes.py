@@ -1,7 +1,8 @@
 """Matching of scopes, the permissions of a principal.
 
-A scope is ``OPERATION+OPERATION:PATH``, ``admin``, ``proxy`` or ``revoke``. Paths are percent-encoded as in a URL, so a
-scope has no spaces and a token's ``scope`` claim can hold a space-separated list of them (RFC 6749, section 3.3).
+A scope is ``OPERATION+OPERATION:PATH``, ``admin``, ``proxy``, ``revoke`` or ``delegate``. Paths are percent-encoded as
+in a URL, so a scope has no spaces and a token's ``scope`` claim can hold a space-separated list of them (RFC 6749,
+section 3.3).
 
 ========================  ============================================================
 ``read:chats/42``         Exactly this stream.
@@ -11,6 +12,7 @@ scope has no spaces and a token's ``scope`` claim can hold a space-separated lis
 ``admin``                 Cluster administration: membership and leadership.
 ``proxy``                 Requests to upstream servers, with stored responses.
 ``revoke``                Revocation of the minted tokens of any subject.
+``delegate``              Reads on behalf of users, who each have their own limits.
 ========================  ============================================================
 """
 
@@ -21,10 +23,12 @@ from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_proto.scopes import (
     ADMIN,
     ALL,
+    DELEGATE,
     OPERATIONS,
     PATHLESS_SCOPES,
     PROXY,
     REVOKE,
+    TENANTS_PREFIX,
     WILDCARD,
     Operation,
     parse_path_scope,
@@ -87,6 +91,19 @@ class Scopes:
         if operation in self._wildcard_operations and not path.startswith(RESERVED_PREFIX):
             return True
         return path in self._exact_paths[operation] or path.startswith(self._prefixes[operation])
+
+    @property
+    def may_delegate(self) -> bool:
+        """Whether the principal may name the user of a read, and so obtain separate limits for any number of users.
+
+        Only a backend has access to all tenants, so that implies the scope. ``read:*`` alone does not, because an
+        application whose streams are public gives it to every user.
+        """
+        return (
+            DELEGATE in self.texts
+            or TENANTS_PREFIX in self._prefixes["read"]
+            or self._wildcard_operations >= {"read", "list"}
+        )
 
     @property
     def allows_all_streams(self) -> bool:

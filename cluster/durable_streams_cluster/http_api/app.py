@@ -72,6 +72,8 @@ _STREAM_ROUTES: Mapping[str, str] = {
     "PATCH": "stream.replace_metadata",
     "DELETE": "stream.delete",
 }
+_DELEGATED_ROUTES = ("stream.read", "stream.head", "stream.multiplex")
+"""The routes that accept ``Stream-User``. None of them creates a stream, so the header cannot evade a quota."""
 """Route names by method."""
 
 T = TypeVar("T")
@@ -279,6 +281,8 @@ class HttpApp:
             principal = await self.auth.authenticate(request.scope, request.headers)
         else:
             principal = await route.authenticate(request, target)
+        if h.USER in request.headers and name in _DELEGATED_ROUTES:
+            principal = self.auth.delegate(principal, request.headers)
         mark_authenticated(request.scope, principal)
         is_heartbeat = name == "stream.renew_lease" and requests.is_heartbeat(request.headers)
         if charge:

@@ -11,13 +11,14 @@ from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.auth.principal import UNRESTRICTED_PRINCIPAL, Authorize, Principal
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unauthenticated
-from durable_streams_cluster.http_api.headers import Headers
+from durable_streams_cluster.http_api.headers import USER, Headers
 from durable_streams_cluster.http_api.requests import ACCESS_TOKEN_PARAMETER
 
 CERT_NAMES_KEY = "durable-streams.names"
 """The ASGI scope key for the names in the client's certificate."""
 ON_AUTHENTICATED_KEY = "durable-streams.on_authenticated"
 """The ASGI scope key for the callback that ``mark_authenticated`` calls. Present only while the listener needs it."""
+MAX_USER_BYTES = 64
 _TOKEN_PARAMETER = ACCESS_TOKEN_PARAMETER.encode()
 _SAFE_METHODS = ("GET", "HEAD")
 
@@ -45,6 +46,15 @@ class HttpAuthenticator:
             return UNRESTRICTED_PRINCIPAL
         credentials = extract_credentials(scope, scope["method"], scope["query_string"], headers)
         return await self._authenticator.authenticate(credentials)
+
+    def delegate(self, principal: Principal, headers: Headers) -> Principal:
+        """Return the principal whose limits apply to a read with ``Stream-User``. Raises BadRequest."""
+        if len(headers[USER]) > MAX_USER_BYTES:
+            raise BadRequest("Stream-User", f"must have at most {MAX_USER_BYTES} bytes")
+        user = headers[USER].decode("latin-1")
+        if self._authenticator is None:
+            return principal.for_user(user)
+        return self._authenticator.delegate(principal, user)
 
     async def authenticate_token(self, token: str | None) -> Principal:
         """Authenticate a bare token. Raises Unauthenticated or Unavailable."""
@@ -111,7 +121,7 @@ def mark_authenticated(scope: Mapping[str, Any], principal: Principal) -> None:
         Overloaded: The principal has used up its share of the connections.
     """
     if ON_AUTHENTICATED_KEY in scope and not principal.is_anonymous:
-        scope[ON_AUTHENTICATED_KEY](principal.owner())
+        scope[ON_AUTHENTICATED_KEY](principal.owner(), is_shared=principal.is_delegated)
 
 
 def extract_credentials(

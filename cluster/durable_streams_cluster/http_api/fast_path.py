@@ -195,6 +195,8 @@ class FastPath:
     def _begin_read(self, request: FastRequest) -> bool:
         if request.query.find(b"live=") >= 0:
             return False  # Almost certainly a live read, which would be decoded twice.
+        if h.USER in request.headers:
+            return False
         started_ns = self._metrics.monotonic_ns()
         try:
             path = self._paths[request.raw_path]

@@ -18,12 +18,15 @@ RawHeaders = Sequence[tuple[bytes, bytes]]
 DEPLOYMENT = b"stream-deployment"
 UNKNOWN_DEPLOYMENT = b"unknown"
 """The value of ``DEPLOYMENT`` with which a client asks for the deployment ID."""
+USER = b"stream-user"
+"""The header in which a backend names the user for whom it reads."""
 
 SINGLE_VALUED = frozenset(
     {
         b"authorization",
         b"content-type",
         DEPLOYMENT,
+        USER,
         b"stream-ttl",
         b"stream-expires-at",
         b"stream-metadata",

@@ -561,15 +561,22 @@ class Connection(asyncio.Protocol):
 
     # --- The budget of unauthenticated connections.
 
-    def _on_authenticated(self, principal: str | None) -> None:
-        """Move the connection to the principal's share. If that raises Overloaded, the connection remains evictable."""
-        if self.is_unauthenticated and not self.transport.is_closing():
-            if principal is not None:
-                self.server_state.shares.reserve(principal)
-                self.principal = principal
-            self.is_unauthenticated = False
-            self.connection_scope.pop(ON_AUTHENTICATED_KEY, None)
-            self.server_state.unauthenticated.discard(self)
+    def _on_authenticated(self, principal: str | None, *, is_shared: bool) -> None:
+        """Move the connection to the principal's share. If that raises Overloaded, the connection stays where it is.
+
+        A backend reuses a connection for several users. If ``is_shared``, the next request therefore moves it again.
+        """
+        if ON_AUTHENTICATED_KEY not in self.connection_scope or self.transport.is_closing():
+            return
+        if principal is not None and principal != self.principal:
+            self.server_state.shares.reserve(principal)
+            if self.principal is not None:
+                self.server_state.shares.release(self.principal)
+            self.principal = principal
+        self.is_unauthenticated = False
+        self.server_state.unauthenticated.discard(self)
+        if not is_shared:
+            del self.connection_scope[ON_AUTHENTICATED_KEY]
 
     def _evict(self) -> None:
         self.server_state.connections.discard(self)

@@ -7,6 +7,7 @@ from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.http_api import responses, sse
 from durable_streams_cluster.http_api.event_source import CLOSED_ID_SUFFIX
 from durable_streams_cluster.http_api.extensions import Request, ResponseAborted
+from durable_streams_cluster.http_api.headers import USER
 from durable_streams_cluster.http_api.live import BASE64_ENCODING, WATCH_DISCONNECT_KEY, WRAP_SOURCE_KEY
 from durable_streams_cluster.http_api.multiplex.outbox import Outbox, encode_event
 from durable_streams_cluster.http_api.multiplex.request import StreamEntry
@@ -57,7 +58,7 @@ class StreamRead:
             WRAP_SOURCE_KEY: self._wrap,
             WATCH_DISCONNECT_KEY: lambda: None,  # The multiplexed response watches the connection.
         }
-        headers = {name: value for name, value in outer.headers.items() if name == b"authorization"}
+        headers = {name: value for name, value in outer.headers.items() if name in (b"authorization", USER)}
         try:
             response = await serve(Request("GET", path, query, headers, outer.origin, scope, outer.receive, self._send))
         except ResponseAborted:  # The access was revoked. The next attempt reports that.

@@ -160,6 +160,11 @@ LIVE = Query(
 )
 BODY_CODING = Header("Content-Encoding", "`gzip` if the body is compressed. The server decompresses it.")
 ACCEPT_ENCODING = Header("Accept-Encoding", "Allow `gzip` or `zstd` for the response. Live reads are not compressed.")
+_USER = Header(
+    "Stream-User",
+    "The user for whom a backend reads, in at most 64 bytes. Each user has separate limits. It requires the `delegate` "
+    "scope, and is ignored otherwise.",
+)
 EXTENDED_READ_OPTIONS = (
     Query(
         "tail",
@@ -320,7 +325,7 @@ def _describe_read(views: Mapping[str, str]) -> Operation:
         description="A catch-up read returns the data up to the tail, within the `max-catch-up-bytes` setting. "
         "Continue from `Stream-Next-Offset` until `Stream-Up-To-Date` is set.",
         scopes="`read`",
-        parameters=[_PATH, READ_FROM, LIVE, *EXTENDED_READ_OPTIONS, *([view] if views else []), *READ_OPTIONS],
+        parameters=[_PATH, READ_FROM, LIVE, *EXTENDED_READ_OPTIONS, *([view] if views else []), *READ_OPTIONS, _USER],
         responses=describe_page("A page in the stream's content type, or events.", EXTENDED_READ_HEADERS, content),
         errors=[*LOOKUP_ERRORS, NOT_ACCEPTABLE, OFFSET_GONE, Error(413, "too_large"), DATA_LOSS],
     )
@@ -332,7 +337,7 @@ _HEAD = Operation(
     routes=["stream.head"],
     summary="Get the state of a stream",
     scopes="`read`",
-    parameters=[_PATH],
+    parameters=[_PATH, _USER],
     responses={
         200: Success(
             "The stream exists. `Content-Type` is its content type.",
@@ -493,7 +498,7 @@ _MULTIPLEX = Operation(
     description="One SSE response carries the events of all streams. The request changes nothing. An error in one "
     "stream is an `error` event. docs/reference/multiplexed-reads.md specifies the events and how to resume.",
     scopes="`read` on each stream, and `list` on each prefix",
-    parameters=[Query("live", "Selects this operation.", one_of("sse"), is_required=True)],
+    parameters=[Query("live", "Selects this operation.", one_of("sse"), is_required=True), _USER],
     body={
         "application/json": record(
             {},
