@@ -97,7 +97,8 @@ def test_every_exception_is_exported() -> None:
     }
     assert "OutcomeUnknownError" in defined
     # Callers never see these. The chat backends convert the first to a response, and Postgres Sync handles the others.
-    assert defined - set(sdk.__all__) == {"RequestError", "IncompleteChangeError", "SessionInterruptedError"}
+    internal = {"RequestError", "IncompleteChangeError", "SessionInterruptedError", "UserLimitError"}
+    assert defined - set(sdk.__all__) == internal
 
 
 @pytest.mark.integration

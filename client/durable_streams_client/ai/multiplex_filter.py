@@ -1,5 +1,6 @@
 """Authorization of each stream of a multiplexed read, for ``ReadProxy``."""
 
+import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable
@@ -59,6 +60,7 @@ class MultiplexFilter:
         allowed: dict[str, list[object]] = {}
         for kind, entries in request.items():
             for entry in entries:
+                await asyncio.sleep(0)  # There may be thousands, and ``allow`` need not yield to other requests.
                 encoded_path, _, query = entry["url"].partition("?")
                 path = unquote(encoded_path)
                 # A prefix may end anywhere in a path.

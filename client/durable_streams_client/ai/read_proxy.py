@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import hashlib
 import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -17,8 +18,10 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.types import Receive, Scope, Send
 
 from durable_streams_client._internal.encoding import resolve_token, validate_token
+from durable_streams_client._internal.tenants import find_tenant
 from durable_streams_client.ai.chunks import JSON_TYPE
 from durable_streams_client.ai.multiplex_filter import FORWARDED_PARAMS, MultiplexFilter, decode_request, is_valid_path
+from durable_streams_client.ai.user_limits import SMALL_BUFFER_BYTES, BufferMeter, Usage, UserLimitError, UserLimits
 from durable_streams_client.errors import UnavailableError
 from durable_streams_client.transport.http.bodies import is_close_delimited
 from durable_streams_client.transport.http.sse import split_events
@@ -28,9 +31,12 @@ from durable_streams_client.types import Token
 log = logging.getLogger(__name__)
 
 Authorizer = Callable[[Request, str], bool | Awaitable[bool]]
+Identifier = Callable[[Request], str | Awaitable[str | None] | None]
+_Fetch = Callable[[BufferMeter], Awaitable[httpx.Response]]
 
 FORWARDED_HEADERS = ("accept", "accept-encoding", "cache-control", "if-match", "if-none-match", "last-event-id")
 """The cluster recognizes an ``EventSource`` by Accept and Cache-Control, or by Last-Event-ID."""
+USER_HEADER = "stream-user"
 DROPPED_HEADERS = (b"connection", b"date", b"keep-alive", b"server", b"set-cookie", b"transfer-encoding")
 CROSS_ORIGIN_HEADERS = (b"access-control-allow-origin", b"cross-origin-resource-policy")
 """These are dropped too. A cookie may authorize the read, so the application decides which origins have access."""
@@ -39,6 +45,10 @@ RECHECK_TIMEOUT_S = 2.5
 """The timeout of a repeated call to ``allow``. With the interval, it bounds how long a read outlasts a logout."""
 MAX_BODY_BYTES = 4 * 1024 * 1024
 """The maximum size of a multiplexed request, as on the server."""
+SMALL_BODY_BYTES = 64 * 1024
+BODY_MEMORY_FACTOR = 3
+ENTRY_BYTES = 512
+"""An estimate for a multiplexed request: it takes a multiple of the size of its body, and this much for each entry."""
 MAX_BUFFER_MEMORY_BYTES = 1024 * 1024
 """The size above which a buffered response moves to a temporary file."""
 READ_TIMEOUT_S = 90.0
@@ -65,6 +75,10 @@ class ReadProxy:
 
     While a response is open, ``allow`` is called again every two seconds for each of its paths, with the original
     request. The response ends if a call returns False, raises an exception or takes more than 2.5 seconds.
+
+    Each user has separate limits, in the proxy and in the cluster, so that no user can block the reads of another. The
+    user is the one that ``identify`` returns. By default, it is the tenant whose streams are read, or the client's
+    address for streams outside ``tenants/``.
     """
 
     def __init__(
@@ -75,6 +89,8 @@ class ReadProxy:
         token: Token | None = None,
         headers: Mapping[str, str] | None = None,
         tls: Tls | None = None,
+        identify: Identifier | None = None,
+        max_reads_per_user: int = 256,
     ) -> None:
         """Configure the proxy. Connections are opened on first use.
 
@@ -83,9 +99,13 @@ class ReadProxy:
             allow: A function or coroutine function that receives the request and the stream path or prefix, and
                 returns whether the read is authorized. Unauthorized requests get 403.
             token: The proxy's bearer token, or a function that returns one. The function is called before each request
-                to the cluster, so that it can refresh an expiring token. It must not block.
+                to the cluster, so that it can refresh an expiring token. It must not block. The cluster applies its
+                limits per user if the token has the scope ``read:tenants/`` or ``delegate``.
             headers: Extra headers for every request to the cluster.
             tls: The CA and client certificate. If None, ``https://`` URLs use the system's CAs.
+            identify: A function or coroutine function that receives the request and returns the ID of the signed-in
+                user, or None for the default. Set it if several users can read the same stream.
+            max_reads_per_user: The maximum number of open requests of one user. Further ones get 429.
 
         Raises:
             ValueError: The token is invalid.
@@ -93,6 +113,8 @@ class ReadProxy:
         """
         self._urls = [url.rstrip("/") for url in ([urls] if isinstance(urls, str) else urls)]
         self._allow = allow
+        self._identify = identify
+        self._limits = UserLimits(max_reads_per_user)
         self._token = validate_token(token) if isinstance(token, str) else token
         self._headers = dict(headers or {})
         self._verify = tls.for_http() if tls is not None else True
@@ -102,8 +124,13 @@ class ReadProxy:
         """Serve one request (ASGI 3)."""
         if scope["type"] != "http":
             return
+        request = Request(scope, receive)
         with contextlib.suppress(ClientDisconnect):
-            if response := await self._handle(Request(scope, receive), send):
+            try:
+                response = await self._handle(request, send)
+            except UserLimitError as error:
+                response = _retry_later(request, str(error), 429)
+            if response is not None:
                 await response(scope, receive, send)
 
     async def aclose(self) -> None:
@@ -130,24 +157,64 @@ class ReadProxy:
         if request.query_params.get("live") == "sse":
             headers.pop("accept-encoding", None)  # The proxy must be able to parse the events.
         query = urlencode([pair for pair in request.query_params.multi_items() if pair[0] in FORWARDED_PARAMS])
-        fetch = partial(self._fetch, request.method, f"{quote(path)}?{query}", headers)
-        return await self._run_while_allowed(request, _Relay(fetch, send), lambda: [path])
+        user = await self._identify_user(request, [path])
+        usage = self._limits.usage_of(user)
+        with usage.hold_read():
+            fetch = partial(self._fetch, request.method, f"{quote(path)}?{query}", headers | _user_header(user), b"")
+            return await self._run_while_allowed(request, _Relay(fetch, send, usage), lambda: [path])
 
     async def _handle_multiplexed(self, request: Request, send: Send) -> Response | None:
-        body = bytearray()
-        async for chunk in request.stream():
-            body += chunk
-            if len(body) > MAX_BODY_BYTES:
-                return PlainTextResponse(f"the body is larger than {MAX_BODY_BYTES} bytes", 413)
-        try:
-            entries = decode_request(bytes(body))
-        except ValueError as error:
-            return PlainTextResponse(f"invalid multiplexed read: {error}", 400)
         streams = MultiplexFilter(partial(self._is_allowed, request))
-        if not (content := await streams.filter_request(entries)):
-            return Response(b"".join(streams.denials), 200, {"cache-control": "no-store"}, "text/event-stream")
-        fetch = partial(self._fetch, "POST", "?live=sse", {"content-type": "application/json"}, content)
-        return await self._run_while_allowed(request, _Relay(fetch, send, streams), streams.list_allowed_paths)
+        filtered = await self._filter_body(request, streams)
+        if isinstance(filtered, Response):
+            return filtered
+        content, request_bytes = filtered
+        user = await self._identify_user(request, streams.list_allowed_paths())
+        usage = self._limits.usage_of(user)
+        with usage.hold_read(), usage.hold_request_bytes(request_bytes):
+            headers = {"content-type": "application/json", **_user_header(user)}
+            fetch: _Fetch = partial(self._fetch, "POST", "?live=sse", headers, content) if content else _fetch_nothing
+            relay = _Relay(fetch, send, usage, streams)
+            return await self._run_while_allowed(request, relay, streams.list_allowed_paths)
+
+    async def _filter_body(self, request: Request, streams: MultiplexFilter) -> tuple[bytes, int] | Response:
+        """Receive and authorize a multiplexed request. Return the body to forward and its memory, or an error response.
+
+        No path has been authorized yet, so the sender may be known only by an address that other users share. A small
+        body is therefore not counted.
+        """
+        usage = self._limits.usage_of(await self._identify_user(request, []))
+        body = bytearray()
+        with contextlib.ExitStack() as held:
+            counted_bytes = SMALL_BODY_BYTES
+            async for chunk in request.stream():
+                body += chunk
+                if len(body) > MAX_BODY_BYTES:
+                    return PlainTextResponse(f"the body is larger than {MAX_BODY_BYTES} bytes", 413)
+                while counted_bytes < len(body):
+                    held.enter_context(usage.hold_request_bytes(BODY_MEMORY_FACTOR * SMALL_BODY_BYTES))
+                    counted_bytes += SMALL_BODY_BYTES
+            try:
+                entries = decode_request(bytes(body))
+            except ValueError as error:
+                return PlainTextResponse(f"invalid multiplexed read: {error}", 400)
+            request_bytes = BODY_MEMORY_FACTOR * len(body) + ENTRY_BYTES * sum(map(len, entries.values()))
+            return await streams.filter_request(entries), request_bytes
+
+    async def _identify_user(self, request: Request, allowed_paths: list[str]) -> str:
+        """Return the name under which a request is limited.
+
+        The default uses no cookie or header, because a user could vary those to obtain any number of names.
+        """
+        if self._identify is not None:
+            name = self._identify(request)
+            if inspect.isawaitable(name):
+                name = await name
+            if name is not None:
+                return f"user {name}"
+        if tenants := {tenant for path in allowed_paths if (tenant := find_tenant(path))}:
+            return f"tenants {'/'.join(sorted(tenants))}"
+        return f"address {request.client.host if request.client else ''}"
 
     async def _run_while_allowed(
         self, request: Request, relay: "_Relay", list_paths: Callable[[], list[str]]
@@ -185,7 +252,9 @@ class ReadProxy:
         allowed = self._allow(request, path)
         return await allowed if inspect.isawaitable(allowed) else allowed
 
-    async def _fetch(self, method: str, target: str, headers: Mapping[str, str], body: bytes = b"") -> httpx.Response:
+    async def _fetch(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes, meter: BufferMeter
+    ) -> httpx.Response:
         """Try each node in order, starting with the last one that was available.
 
         Returns:
@@ -206,7 +275,7 @@ class ReadProxy:
         for url in list(self._urls):  # Take a snapshot, because concurrent requests reorder the list.
             request = client.build_request(method, f"{url}/v1/stream/{target}", headers=headers, content=body)
             try:
-                response = await _buffer_body(await client.send(request, stream=True))
+                response = await _buffer_body(await client.send(request, stream=True), meter)
             except httpx.TransportError as error:
                 reason = repr(error)
                 self._demote(url)
@@ -227,9 +296,8 @@ class ReadProxy:
 class _Relay:
     """The transfer of one response from the cluster to the browser."""
 
-    def __init__(
-        self, fetch: Callable[[], Awaitable[httpx.Response]], send: Send, streams: MultiplexFilter | None = None
-    ) -> None:
+    def __init__(self, fetch: _Fetch, send: Send, usage: Usage, streams: MultiplexFilter | None = None) -> None:
+        self._meter = BufferMeter(usage)
         self._fetch = fetch
         self._send = send
         self._streams = streams
@@ -243,20 +311,50 @@ class _Relay:
             httpx.TransportError: The node failed during a catch-up read. The ASGI server then breaks the connection.
         """
         try:
-            response = await self._fetch()
+            return await self._relay(request)
+        finally:
+            self._meter.clear()
+
+    async def _relay(self, request: Request) -> Response | None:
+        try:
+            response = await self._fetch(self._meter)
         except UnavailableError:
             log.warning("cannot forward a read", exc_info=True)
-            if _is_event_source(request):  # It would never reconnect after an error status.
-                return Response(b"retry:1000\n", 200, {"cache-control": "no-store"}, "text/event-stream")
-            return PlainTextResponse("cannot read from the cluster; see the backend's log", 503, {"Retry-After": "1"})
+            return _retry_later(request, "cannot read from the cluster; see the backend's log", 503)
         async with contextlib.aclosing(response):
             status, headers = response.status_code, _relayed_headers(response)
             is_streamed = status == 200 and "content-length" not in response.headers
             self._has_started, self._is_sse = True, is_streamed and request.query_params.get("live") == "sse"
             await self._send({"type": "http.response.start", "status": status, "headers": headers})
-            async for chunk in _forward_events(response, self._streams) if self._is_sse else response.aiter_raw():
-                await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
+            if self._is_sse:
+                await self._forward_events(response)
+            else:
+                async for chunk in response.aiter_raw():
+                    await self._send_body(chunk)
         return None
+
+    async def _forward_events(self, response: httpx.Response) -> None:
+        """Forward SSE events, holding back each data event until the control event with its offset has arrived.
+
+        If the node fails, the response ends normally, as if its lifetime had expired. The browser then reconnects with
+        the last offset that it received, and reads the data that was held back.
+        """
+        streams = self._streams
+        if streams is not None:
+            await self._send_body(b"".join(streams.denials))
+        with contextlib.suppress(httpx.TransportError):
+            async for events in split_events(_iter_metered(response, self._meter)):
+                await self._send_body(
+                    b"".join([event for event in events if streams is None or await streams.allows_event(event)])
+                )
+                del events  # Do not hold the events in memory while waiting for the next ones.
+                self._meter.clear()
+
+    async def _send_body(self, data: bytes) -> None:
+        """Send data in parts, because the ASGI server buffers a whole part for a browser that does not read."""
+        for start in range(0, len(data), SMALL_BUFFER_BYTES):
+            part = data[start : start + SMALL_BUFFER_BYTES]
+            await self._send({"type": "http.response.body", "body": part, "more_body": True})
 
     async def finish(self) -> None:
         """End the response normally."""
@@ -273,7 +371,29 @@ class _Relay:
 
 
 def _is_forwarded(header: str) -> bool:
-    return header in FORWARDED_HEADERS or header.startswith("stream-")
+    return header in FORWARDED_HEADERS or (header.startswith("stream-") and header != USER_HEADER)
+
+
+def _user_header(user: str) -> dict[str, str]:
+    """Return the header that names a user to the cluster. A digest fits its length limit and its character set."""
+    return {USER_HEADER: hashlib.sha256(user.encode(errors="surrogatepass")).hexdigest()}
+
+
+def _retry_later(request: Request, message: str, status: int) -> Response:
+    if _is_event_source(request):  # It would never reconnect after an error status.
+        return Response(b"retry:1000\n", 200, {"cache-control": "no-store"}, "text/event-stream")
+    return PlainTextResponse(message, status, {"Retry-After": "1"})
+
+
+async def _fetch_nothing(_meter: BufferMeter) -> httpx.Response:
+    """Return the response to a multiplexed read in which every entry was denied."""
+    return httpx.Response(200, headers={"content-type": "text/event-stream"}, stream=httpx.ByteStream(b""))
+
+
+async def _iter_metered(response: httpx.Response, meter: BufferMeter) -> AsyncIterator[bytes]:
+    async for chunk in response.aiter_raw():
+        await meter.add(len(chunk))
+        yield chunk
 
 
 def _forbidden() -> Response:
@@ -285,7 +405,7 @@ async def _wait_for_disconnect(request: Request) -> None:
         pass
 
 
-async def _buffer_body(response: httpx.Response) -> httpx.Response:
+async def _buffer_body(response: httpx.Response, meter: BufferMeter) -> httpx.Response:
     """Receive the whole body without decompressing it, unless it is streamed SSE or JSON.
 
     A failure can then be retried on another node, and the browser gets a Content-Length. It needs that to detect
@@ -301,7 +421,7 @@ async def _buffer_body(response: httpx.Response) -> httpx.Response:
             raise httpx.RemoteProtocolError("the response has neither Content-Length nor chunked encoding")
         with contextlib.ExitStack() as on_failure:
             file = on_failure.enter_context(SpooledTemporaryFile(MAX_BUFFER_MEMORY_BYTES))
-            async for chunk in response.aiter_raw():
+            async for chunk in _iter_metered(response, meter):
                 file.write(chunk)
             on_failure.pop_all()
     headers["content-length"] = str(file.tell())
@@ -341,17 +461,3 @@ def _is_event_source(request: Request) -> bool:
     is_browser = headers.get("accept") == "text/event-stream" and headers.get("cache-control") == "no-cache"
     is_resuming = "last-event-id" in headers or "lastEventId" in request.query_params
     return request.query_params.get("live") == "sse" and (is_browser or is_resuming)
-
-
-async def _forward_events(response: httpx.Response, streams: MultiplexFilter | None) -> AsyncIterator[bytes]:
-    """Forward SSE events, holding back each data event until the control event with its offset has arrived.
-
-    If the node fails, the response ends normally, as if its lifetime had expired. The browser then reconnects with the
-    last offset that it received, and reads the data that was held back.
-    """
-    with contextlib.suppress(httpx.TransportError):
-        if streams is not None:
-            yield b"".join(streams.denials)
-        async for events in split_events(response.aiter_raw()):
-            allowed = [event for event in events if streams is None or await streams.allows_event(event)]
-            yield b"".join(allowed)
