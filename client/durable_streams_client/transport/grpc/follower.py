@@ -26,6 +26,8 @@ BATCH_BYTES = 32 * 1024
 """A batch of requests is full at this size. The last request may exceed it, but not any node's message limit."""
 MAX_REQUEST_BYTES = 16 * 1024
 """Maximum size of a request. The client rejects a larger one, because an oversized batch would fail the whole call."""
+MAX_READS_PER_CALL = 10_000
+"""The node's limit. One followed prefix can have this many reads, so further reads get a new call."""
 YIELD_INTERVAL = 256
 """The number of responses that are handled before yielding to the event loop."""
 MAX_READS_KEY = "ds-max-reads"
@@ -84,7 +86,7 @@ class Follower:
         routes = self._table.routes_for(path)
         key = _, target, metadata = routes, routes.choose(loop_time()), self._metadata()
         call = self._calls.get(key)
-        if call is None or call.has_ended:
+        if call is None or call.has_ended or call.is_full:
             call = self._calls[key] = _Call(routes, target, self._stub(target).Follow(metadata=metadata))
             self._running[call.task] = call
             call.task.add_done_callback(partial(self._forget, key))
@@ -152,6 +154,10 @@ class _Call:
         self._has_requests = asyncio.Event()
         self.has_ended = False
         self.task = asyncio.get_running_loop().create_task(self._run(), name="durable-streams-follow")
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._reads) >= MAX_READS_PER_CALL
 
     def start(self, start: pb.FollowStart) -> _LiveRead:
         read_id = next(self._read_ids)

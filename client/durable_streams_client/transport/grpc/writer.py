@@ -28,6 +28,7 @@ from durable_streams_client._internal.retry import (
     has_time_to_retry,
     to_unknown_outcome,
 )
+from durable_streams_client._internal.tenants import find_tenant
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import with_advice
 from durable_streams_client.transport.deployment import DEPLOYMENT_KEY, is_other_deployment
@@ -48,7 +49,7 @@ OVERHEAD_BYTES = 128
 """The estimated size of a request without its body and user metadata."""
 CONNECT_TIMEOUT_S = 2.5
 MAX_PAUSE_S = 2.0
-"""The longest retry delay during which the writer sends nothing else, so that requests stay in order.
+"""The longest retry delay during which the writer sends nothing else to the stream, so that its requests stay in order.
 
 With a longer delay, other requests go first, because one of them may be the delete that frees the needed space.
 """
@@ -60,6 +61,8 @@ It is longer than an election.
 MAX_BATCH_BYTES = 256 * 1024
 MAX_BATCH_REQUESTS = 512
 """The limits of one gRPC message. A larger append is sent in a message of its own."""
+MAX_TENANT_BYTES = 8 * 1024 * 1024
+"""The size of one tenant's larger appends in flight above which the next one waits, so that others can overtake it."""
 TIMER_DELAY_S = 0.25
 """An operation's timeout timer is created up to this long after its submission. Most finish sooner and need none."""
 
@@ -217,6 +220,12 @@ class Writer:
         self._unsent: deque[_Operation] = deque()
         self._held: dict[str, list[_Operation]] = {}
         """By path, the requests that wait for a first batch in flight. They would overtake its retry."""
+        self._paused: dict[str, list[_Operation]] = {}
+        """By path, the requests that wait after an overload or for ``MAX_TENANT_BYTES``. Other streams continue."""
+        self._large_in_flight: dict[_Operation, str] = {}
+        """The requests in flight that count against ``MAX_TENANT_BYTES``, with their tenants."""
+        self._deferred_paths: list[str] = []
+        """The paused paths that wait for one of those requests."""
         self._last_stream_ids: Sequence[int] = (0,)
         """The highest stream ID of each shard, as the current node has reported it."""
         self._slots = SlotMap.even(1)
@@ -229,7 +238,7 @@ class Writer:
         """The next call of ``_start_timers``, if an operation may lack a timer."""
         self._backoff = Backoff(random)
         self._retry_queue: list[_Operation] = []
-        """Requests that await a short retry delay. Nothing is sent meanwhile, so that they are not overtaken."""
+        """Requests with an unknown outcome that await a retry. Nothing is sent meanwhile, so none is overtaken."""
         self._retry_timer: asyncio.TimerHandle | None = None
         self._is_draining = False
         """Whether the RPC is draining: nothing more is sent, and it is cancelled once no request is in flight."""
@@ -321,6 +330,9 @@ class Writer:
         operation.in_flight = False
         if operation.is_first_batch and (held := self._held.pop(operation.path, None)):
             self._requeue(held)
+        if operation in self._large_in_flight:
+            del self._large_in_flight[operation]
+            self._resume_deferred_paths()
 
     def _abort(self, operation: _Operation, reason: str, error_type: type[DurableStreamError]) -> None:
         # The reason may quote the rejection of an earlier attempt, which says nothing about the outcome of this one.
@@ -372,7 +384,7 @@ class Writer:
                 self._complete(operation, outcome)
             case errors.OverloadedError():
                 self._last_error = str(outcome)
-                self._schedule_retry(operation, outcome.retry_after_s)
+                self._on_overloaded(operation, outcome.retry_after_s)
             case errors.OutcomeUnknownError() if operation.is_deduplicated:
                 operation.maybe_applied, self._last_error = True, str(outcome)
                 self._schedule_retry(operation)
@@ -417,19 +429,49 @@ class Writer:
         append = operation.message.append
         append.max_stream_id = max(append.max_stream_id, self._last_stream_id(operation.path))
 
-    def _schedule_retry(self, operation: _Operation, after_s: float = 0.0) -> None:
-        """Retry after a backoff of at least ``after_s`` seconds, together with other rejected operations."""
-        operation.is_backing_off = True
+    def _on_overloaded(self, operation: _Operation, after_s: float) -> None:
+        """Retry after at least ``after_s`` seconds. Other streams continue, because this one may be the cause."""
         loop = asyncio.get_running_loop()
         if after_s > MAX_PAUSE_S:
+            operation.is_backing_off = True
             loop.call_later(after_s, self._requeue, [operation])
             return
+        if operation.path not in self._paused:
+            loop.call_later(self._backoff.next_delay_s(after_s), self._resume, operation.path)
+        self._pause(operation)
+
+    def _pause(self, operation: _Operation) -> None:
+        """Set an operation aside until ``_resume``, and with it all later ones of its stream."""
+        operation.is_backing_off = True
+        self._paused.setdefault(operation.path, []).append(operation)
+
+    def _resume(self, *paths: str) -> None:
+        self._requeue([operation for path in paths for operation in self._paused.pop(path)])
+
+    def _resume_deferred_paths(self) -> None:
+        if paths := self._deferred_paths:
+            self._deferred_paths = []
+            self._resume(*paths)
+
+    def _admit_large(self, operation: _Operation) -> bool:
+        """Count a large operation against its tenant's limit, or pause its stream and return False."""
+        tenant = find_tenant(operation.path)
+        if tenant is None:
+            return True
+        if sum(other.size for other, owner in self._large_in_flight.items() if owner == tenant) >= MAX_TENANT_BYTES:
+            self._pause(operation)
+            self._deferred_paths.append(operation.path)
+            return False
+        self._large_in_flight[operation] = tenant
+        return True
+
+    def _schedule_retry(self, operation: _Operation) -> None:
+        """Retry after a backoff, together with the other operations whose outcome is unknown."""
+        operation.is_backing_off = True
         self._retry_queue.append(operation)
-        if self._retry_timer is not None:
-            if self._retry_timer.when() >= loop.time() + after_s:
-                return
-            self._retry_timer.cancel()
-        self._retry_timer = loop.call_later(self._backoff.next_delay_s(after_s), self._on_retry_timer)
+        if self._retry_timer is None:
+            loop = asyncio.get_running_loop()
+            self._retry_timer = loop.call_later(self._backoff.next_delay_s(), self._on_retry_timer)
 
     def _on_retry_timer(self) -> None:
         self._retry_timer = None
@@ -593,10 +635,15 @@ class Writer:
                 operation.has_waited_for_first_batch = True
                 self._held[operation.path].append(self._unsent.popleft())
                 continue
-            size += operation.size
-            if batch and size > MAX_BATCH_BYTES:
+            if operation.path in self._paused:
+                self._pause(self._unsent.popleft())
+                continue
+            if batch and size + operation.size > MAX_BATCH_BYTES:
                 break
             self._unsent.popleft()
+            if operation.size > MAX_BATCH_BYTES and not self._admit_large(operation):
+                continue
+            size += operation.size
             operation.in_flight, operation.sent_s = True, now_s
             if operation.is_first_batch and not operation.maybe_applied:
                 self._advance_max_stream_id(operation)
@@ -611,6 +658,8 @@ class Writer:
     def _on_stream_end(self, *, ended_cleanly: bool) -> None:
         """After an RPC ends, requeue deduplicated and unaccepted operations in order, and fail the rest."""
         self._held.clear()
+        self._large_in_flight.clear()
+        self._resume_deferred_paths()
         for operation in list(self._pending.values()):
             if not operation.in_flight:
                 continue

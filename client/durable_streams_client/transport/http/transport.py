@@ -60,11 +60,11 @@ def _default_ssl_context() -> ssl.SSLContext:
     return httpx.create_ssl_context()
 
 
-def _create_client(ssl_context: ssl.SSLContext) -> httpx.AsyncClient:
+def _create_client(ssl_context: ssl.SSLContext, max_connections: int | None) -> httpx.AsyncClient:
     return httpx.AsyncClient(
         verify=ssl_context,
         timeout=httpx.Timeout(ATTEMPT_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
-        limits=httpx.Limits(max_connections=MAX_CONNECTIONS),
+        limits=httpx.Limits(max_connections=max_connections),
     )
 
 
@@ -108,12 +108,17 @@ class HttpTransport:
         """The common headers, or None if a function provides them for each request."""
         if client is None:
             ssl_context = tls.for_http() if tls is not None else _default_ssl_context()
-            self._client, lease_client = _create_client(ssl_context), _create_client(ssl_context)
+            self._client = _create_client(ssl_context, MAX_CONNECTIONS)
+            lease_client = _create_client(ssl_context, MAX_CONNECTIONS)
+            live_client = _create_client(ssl_context, None)
         else:
-            self._client = lease_client = client
+            self._client = lease_client = live_client = client
         bodies.restrict_codings(self._client)
+        bodies.restrict_codings(live_client)
         self._lease_client = lease_client
-        """A separate pool, because appends and long polls can occupy every connection of the main one."""
+        """A separate pool, because appends can occupy every connection of the main one."""
+        self._live_client = live_client
+        """The pool of live reads. It has no limit, because the reads of idle streams would make all others wait."""
         self._append_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         """One lock per path, which keeps a single append in flight."""
         self._appends: set[asyncio.Task[AppendResult]] = set()
@@ -275,7 +280,8 @@ class HttpTransport:
         """Yield pages from consecutive long polls (PROTOCOL 5.7)."""
         params = codec.read_params(offset, bounds)
         while True:
-            response = await self._attempt("GET", path, [], b"", params, loop_time() + ATTEMPT_TIMEOUT_S)
+            deadline_s = loop_time() + ATTEMPT_TIMEOUT_S
+            response = await self._attempt("GET", path, [], b"", params, deadline_s, self._live_client)
             page = codec.decode_page(params, response)
             yield page
             if page.closed:
@@ -289,7 +295,8 @@ class HttpTransport:
         self._check_open()
         headers = [*self._common_headers(), (b"content-type", b"application/json")]
         params, body = {**self._params, "live": "sse"}, encode_request(prefix, offset, known)
-        request = self._client.build_request("POST", f"{self._base}/", params=params, headers=headers, content=body)
+        url = f"{self._base}/"
+        request = self._live_client.build_request("POST", url, params=params, headers=headers, content=body)
         try:
             await self._start_request(self._read_prefix_events(request, PrefixDecoder(known), emit))
         except asyncio.CancelledError:
@@ -300,7 +307,7 @@ class HttpTransport:
             raise errors.UnavailableError(f"no response from {self._base}: {self._describe(error)}") from None
 
     async def _read_prefix_events(self, request: httpx.Request, decoder: PrefixDecoder, emit: EmitEvent) -> None:
-        async with contextlib.aclosing(await self._client.send(request, stream=True)) as response:
+        async with contextlib.aclosing(await self._live_client.send(request, stream=True)) as response:
             self._check_deployment(response)
             if not response.headers.get("content-type", "").startswith("text/event-stream"):
                 result = codec.Response(response.status_code, response.headers, await response.aread())
@@ -446,3 +453,4 @@ class HttpTransport:
             await asyncio.wait(tasks)
         await self._client.aclose()
         await self._lease_client.aclose()
+        await self._live_client.aclose()

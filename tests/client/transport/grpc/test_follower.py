@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from durable_streams_client.errors import BadRequestError, ClientClosedError, StreamNotFoundError, UnavailableError
+from durable_streams_client.transport.grpc import follower
 from durable_streams_client.transport.grpc.follower import WINDOW_BYTES
 from durable_streams_client.types import NOW
+from durable_streams_cluster.grpc_api import follow
 from tests.cluster.gateway.harness import append, running_gateway
 from tests.support.virtual_time_node import settle
 
@@ -66,3 +68,14 @@ async def test_end_of_call_fails_all_reads(error: type[Exception]) -> None:
         for pages in reads:
             with pytest.raises(error):
                 await anext(pages)
+
+
+async def test_full_call_does_not_block_further_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert follower.MAX_READS_PER_CALL == follow.MAX_READS_PER_CALL
+    for module in (follower, follow):
+        monkeypatch.setattr(module, "MAX_READS_PER_CALL", 2)
+    async with running_gateway() as gateway:
+        reads = [gateway.transport.follow("s", NOW, 0) for _ in range(3)]
+        await asyncio.gather(*map(anext, reads))
+        await append(gateway, b"x")
+        assert [(await anext(pages)).data for pages in reads] == [b"x"] * 3

@@ -10,7 +10,7 @@ import pytest
 
 from durable_streams_client import Client
 from durable_streams_client import errors as e
-from durable_streams_client.transport.http import codec
+from durable_streams_client.transport.http import codec, transport
 from durable_streams_client.transport.http.transport import HttpTransport
 from tests.client.fake_transport import make_client, settle
 from tests.cluster.http_server.harness import wait_until
@@ -316,3 +316,24 @@ def test_rejects_page_from_server_that_ignores_tail() -> None:
     response = codec.Response(200, {"stream-next-offset": "9"}, b"the oldest data")
     with pytest.raises(e.DurableStreamError, match="does not support tail or since"):
         codec.decode_page({"offset": "-1", "tail": "1"}, response)
+
+
+async def test_idle_live_reads_do_not_delay_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport, "MAX_CONNECTIONS", 1)
+    live_reads: list[asyncio.StreamWriter] = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if (await reader.readuntil(b"\r\n\r\n")).startswith(b"DELETE"):
+            writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+        else:
+            live_reads.append(writer)
+            await reader.read()
+        writer.close()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        http = HttpTransport(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        reads = [asyncio.ensure_future(anext(http.follow("eve", "1", 0))) for _ in range(3)]
+        await wait_until(lambda: len(live_reads) == len(reads))
+        await http.delete("bob", 10)
+        await http.aclose()
+        await asyncio.gather(*reads, return_exceptions=True)
