@@ -8,7 +8,7 @@ from typing import Literal
 import msgspec
 
 from durable_streams_client.client import Client
-from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client.errors import RetentionGoneError, StreamNotFoundError
 from durable_streams_client.postgres.batching import open_temporary_database
 from durable_streams_client.postgres.encoding import Event, decode_events
 from durable_streams_client.postgres.tasks import for_each
@@ -46,15 +46,27 @@ class RowIndex:
 
     async def load(self, client: Client, paths: Iterable[str], *, as_recent: bool = False) -> None:
         """Read the events that this index has not read yet, and apply them or record them as recent changes."""
+        consume = self.add_recent if as_recent else self.apply
 
         async def load_stream(path: str) -> None:
             stream = client.stream(path)
-            with contextlib.suppress(StreamNotFoundError):
-                while is_json((page := await stream.read(self._offsets.get(path, START))).content_type):
-                    (self.add_recent if as_recent else self.apply)(path, page.data.strip()[1:-1])
-                    self._offsets[path] = page.next_offset
-                    if page.up_to_date:
-                        return
+            while True:
+                try:
+                    page = await stream.read(self._offsets.get(path, START))
+                except StreamNotFoundError:
+                    return
+                except RetentionGoneError:
+                    # The stream was trimmed, compacted or recreated. A reader now has only the rows that remain.
+                    self._offsets.pop(path, None)
+                    if not as_recent:
+                        self._db.execute("DELETE FROM rows WHERE path = ?", (path,))
+                    continue
+                if not is_json(page.content_type):
+                    return
+                consume(path, page.data.strip()[1:-1])
+                self._offsets[path] = page.next_offset
+                if page.up_to_date:
+                    return
 
         await for_each(paths, load_stream)
 

@@ -16,6 +16,7 @@ from durable_streams_client.errors import (
     MetadataVersionMismatchError,
     OffsetMismatchError,
     PermissionDeniedError,
+    QuotaExceededError,
     RetentionGoneError,
     StreamClosedError,
     StreamDeletedError,
@@ -151,10 +152,14 @@ class StreamWriter:
 
         async def register(path: str) -> None:
             stream = self._client.stream(path)
-            with contextlib.suppress(StreamNotFoundError):
+            try:
                 head = await stream.head()
                 if is_json(head.content_type) and await read_position(stream, self._key, head.offset):
                     self._control.set_stream(path, has_gap=False)
+            except StreamNotFoundError:
+                pass
+            except RetentionGoneError:  # The stream was trimmed or recreated during the search.
+                await register(path)
 
         paths = [listed.path async for listed in self._client.list(prefix) if matches(listed.path)]
         await for_each((path for path in paths if path not in self._control.streams), register)
@@ -327,4 +332,7 @@ async def _set_compaction(stream: Stream, head: HeadResult, value: bool | Offset
         return False
     except PermissionDeniedError:
         log.warning("cannot request compaction without the delete scope", extra={"fields": {"stream": stream.path}})
+    except (QuotaExceededError, ValueError) as error:
+        # One tenant's full quota or full metadata must not end the session, which serves all tenants.
+        log.warning("cannot request compaction", extra={"fields": {"stream": stream.path, "error": str(error)}})
     return True

@@ -87,3 +87,21 @@ async def test_loads_all_pages_and_then_only_new_events(index: RowIndex) -> None
     await index.load(cluster.client, paths, as_recent=True)
     assert sorted(index.iter_rows()) == [("s", key) for key in "123"]
     assert [index.is_recent(key) for key in "123"] == [False, True, False]
+
+
+@pytest.mark.loop("virtual")
+@pytest.mark.parametrize("is_recreated", [False, True])
+async def test_continues_with_remaining_rows_if_its_offset_is_gone(index: RowIndex, is_recreated: bool) -> None:
+    cluster = await Cluster.start()
+    stream = cluster.stream("s")
+    await stream.create()
+    await stream.append(event("1"))
+    await index.load(cluster.client, ["s"])
+    if is_recreated:
+        await stream.delete()
+        await stream.create()
+    else:
+        await stream.trim(before=(await stream.append(event("2"))).next_offset)
+    await stream.append(event("3"))
+    await index.load(cluster.client, ["s"])
+    assert list(index.iter_rows()) == [("s", "3")]

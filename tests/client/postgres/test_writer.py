@@ -17,6 +17,7 @@ from durable_streams_client.errors import (
     OverloadedError,
     PermissionDeniedError,
     QuotaExceededError,
+    RetentionGoneError,
     StreamClosedError,
     TooLargeError,
     UnavailableError,
@@ -25,12 +26,12 @@ from durable_streams_client.postgres import SyncConfig, SyncStatus, TableConfig
 from durable_streams_client.postgres.batching import RowChange
 from durable_streams_client.postgres.control import COMPACTION_KEY, Checkpoint, ControlStream
 from durable_streams_client.postgres.encoding import encode_delete, encode_write
-from durable_streams_client.postgres.position import Position, encode_bookkeeping, position_key
+from durable_streams_client.postgres.position import Position, encode_bookkeeping, position_key, read_position
 from durable_streams_client.postgres.routing import Route
 from durable_streams_client.postgres.tasks import SessionInterruptedError
 from durable_streams_client.postgres.writer import StreamWriter
 from durable_streams_client.types import AppendResult
-from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.limits import MAX_METADATA_BYTES, Limits
 from tests.client.postgres.cluster import (
     CONTROL_PATH,
     Cluster,
@@ -464,6 +465,28 @@ async def test_check_detects_deletion_of_idle_stream(is_recreated: bool) -> None
             await cluster.stream(TENANT).create()
         with pytest.raises(SessionInterruptedError, match="was deleted"):
             await session.writer.check_stream(TENANT)
+
+
+async def test_discovery_survives_a_concurrent_trim(monkeypatch: pytest.MonkeyPatch) -> None:
+    failures = [RetentionGoneError("trimmed")]
+
+    async def read_during_trim(*arguments: Any) -> Position | None:
+        if failures:
+            raise failures.pop()
+        return await read_position(*arguments)
+
+    async with open_written_session() as (_, session):
+        session.control.streams.clear()
+        monkeypatch.setattr("durable_streams_client.postgres.writer.read_position", read_during_trim)
+        await session.writer.discover("org/", Route("org/{id}").matches)
+        assert session.control.streams == {TENANT: False}
+
+
+async def test_full_metadata_of_one_stream_does_not_fail_compaction_requests(caplog: pytest.LogCaptureFixture) -> None:
+    async with open_written_session() as (cluster, session):
+        await cluster.stream(TENANT).replace_metadata({"x": "x" * (MAX_METADATA_BYTES - 10)})
+        await session.writer.request_compaction(TENANT)
+        assert "cannot request compaction" in caplog.text
 
 
 # Streams that reject appends
