@@ -72,9 +72,9 @@ _STREAM_ROUTES: Mapping[str, str] = {
     "PATCH": "stream.replace_metadata",
     "DELETE": "stream.delete",
 }
+"""Route names by method."""
 _DELEGATED_ROUTES = ("stream.read", "stream.head", "stream.multiplex")
 """The routes that accept ``Stream-User``. None of them creates a stream, so the header cannot evade a quota."""
-"""Route names by method."""
 
 T = TypeVar("T")
 
