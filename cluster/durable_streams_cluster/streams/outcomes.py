@@ -254,6 +254,8 @@ class SlotNotOwned(RetryableRejection, frozen=True):
 class ReadOnly(RetryableRejection, frozen=True):
     """The shard is read-only or sealed."""
 
+    is_sealed: bool = False
+
 
 class WouldStoreData(RetryableRejection, frozen=True):
     """The command has ``reject_unless_noop`` set, but would store data."""

@@ -5,10 +5,17 @@ The state machine enforces the mode, so no write that is still in flight can fol
 
 from msgspec.structs import replace
 
-from durable_streams_cluster.streams.commands import COMMAND_PROPERTIES, Command, SetWriteMode, WriteMode
+from durable_streams_cluster.streams.commands import (
+    COMMAND_PROPERTIES,
+    Append,
+    Command,
+    Create,
+    SetWriteMode,
+    WriteMode,
+)
 from durable_streams_cluster.streams.outcomes import ReadOnly, WriteModeSet
 from durable_streams_cluster.streams.view import GroupState, PutGroup, Write
-from durable_streams_proto.slots import DIRECTORY_STREAM
+from durable_streams_proto.slots import DIRECTORY_STREAM, REVOCATION_STREAM
 
 
 def set_write_mode(state: GroupState, command: SetWriteMode) -> tuple[WriteModeSet, tuple[Write, ...]]:
@@ -19,7 +26,14 @@ def set_write_mode(state: GroupState, command: SetWriteMode) -> tuple[WriteModeS
 
 
 def check_writable(state: GroupState, command: Command) -> ReadOnly | None:
-    """Return the rejection if the mode forbids the command. The directory stays writable, so that members can join."""
+    """Return the rejection if the mode forbids the command.
+
+    The directory stays writable, so that members can join. Tokens can be revoked unless the shard is sealed: the final
+    backup would lack the revocation, so the successor would accept the tokens again.
+    """
     if not state.is_read_only or command.path == DIRECTORY_STREAM:
         return None
-    return None if COMMAND_PROPERTIES[type(command)].is_allowed_while_read_only else ReadOnly()
+    is_sealed = state.write_mode is WriteMode.SEALED
+    if command.path == REVOCATION_STREAM and isinstance(command, Create | Append) and not is_sealed:
+        return None
+    return None if COMMAND_PROPERTIES[type(command)].is_allowed_while_read_only else ReadOnly(is_sealed)

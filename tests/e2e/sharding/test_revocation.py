@@ -7,16 +7,18 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import httpx
 import pytest
 
 from durable_streams_client import Client, errors, tokens
+from durable_streams_client.admin import Admin
 from tests.support.cluster_process import LocalCluster, kill, running_interactively
 from tests.support.gateway_process import GatewayServer
 from tests.support.multiplex import URL as MULTIPLEX_URL
-from tests.support.server_process import LOOPBACK, free_ports, running
+from tests.support.server_process import LOOPBACK, free_ports, running, wait_until
 
 pytestmark = [pytest.mark.nightly(part="sharding"), pytest.mark.loop("asyncio", timeout_s=180)]
 
@@ -149,3 +151,28 @@ async def test_rejects_revocable_tokens_while_shard_zero_is_down(deployment: Dep
             assert not service.reads[0].done()
         async with Client(deployment.gateway.url, token=ann.token) as client:
             await client.stream(deployment.paths[1]).head()  # The SDK retries after a 503.
+
+
+def is_rejected(url: str, user: User) -> bool:
+    return httpx.get(f"{url}/v1/whoami", headers=user.http.headers, trust_env=False).status_code == 401
+
+
+async def test_revokes_while_read_only_but_not_while_sealed(deployment: Deployment) -> None:
+    cluster, gateway = deployment.cluster, deployment.gateway
+    token = tokens.mint(KEY, allow=["admin"])
+    async with AsyncExitStack() as stack:
+        admin = Admin(cluster.targets, 60, token=token)
+        await admin.set_write_mode("read-only")
+        targets = [gateway.url, deployment.gateway_target, cluster.urls[0], cluster.address("n2", "grpc", 1)]
+        for number, target in enumerate(targets):
+            user = User(stack, f"user-{number}")
+            async with Client(target, token=token) as backend:
+                await backend.revoke_tokens(f"user-{number}")
+            for url in (*cluster.urls, gateway.url):
+                await asyncio.to_thread(wait_until, partial(is_rejected, url, user), f"{url} accepts the token")
+
+        await admin.set_write_mode("sealed")
+        async with httpx.AsyncClient(headers={"authorization": f"Bearer {token}"}, timeout=60, trust_env=False) as http:
+            for url in (cluster.urls[0], gateway.url):
+                response = await http.post(f"{url}/v1/stream/__ds/revoke-tokens", json={"subject": "ann"})
+                assert (response.status_code, "sealed" in response.text) == (503, True)

@@ -23,6 +23,7 @@ from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unau
 from durable_streams_cluster.features.revocation import store
 from durable_streams_cluster.features.revocation.store import RevocationStore
 from durable_streams_cluster.server.security import Security
+from durable_streams_cluster.streams.commands import Delete, SetWriteMode, WriteMode
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_proto.slots import REVOCATION_STREAM
@@ -169,3 +170,26 @@ async def test_compaction_bounds_stream_and_keeps_entries(monkeypatch: pytest.Mo
                 for subject in ("ann", "bob", "eve"):
                     with pytest.raises(Unauthenticated):
                         await process.log_in(subject)
+
+
+async def test_revokes_while_read_only() -> None:
+    async with running() as node:
+        await node.world.driver.group.propose(SetWriteMode(WriteMode.READ_ONLY))
+        for subject in ("ann", "bob"):  # The first revocation also creates the stream.
+            await node.revoke(subject)
+            with pytest.raises(Unauthenticated, match="revoked"):
+                await node.log_in(subject)
+        with pytest.raises(Unavailable, match="read-only"):
+            await node.world.streams.submit(Delete(REVOCATION_STREAM))
+
+
+async def test_rejects_revocation_that_a_final_backup_would_lack() -> None:
+    async with running() as node:
+        await node.revoke("ann")
+        sealing = node.world.driver.group.propose(SetWriteMode(WriteMode.SEALED))
+        with pytest.raises(Unavailable, match="final backup has sealed it; nothing was stored"):
+            await node.revoke("bob")
+        await sealing
+        with pytest.raises(Unauthenticated, match="revoked"):
+            await node.log_in("ann")
+        await node.log_in("bob")
