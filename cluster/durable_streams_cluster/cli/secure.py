@@ -22,6 +22,7 @@ CA_VALIDITY_DAYS, CERT_VALIDITY_DAYS = 3650, 825
 _DESCRIPTION = """\
 Create a directory with everything that secures a cluster: a certificate authority, a node certificate and a key that
 signs tokens. Nodes that use it speak TLS to clients and peers, and require a token for every request.
+The file auth.toml sets rate limits and storage quotas for each principal and tenant; adjust them to your workload.
 The directory contains a .gitignore file, so that git ignores the keys.
 """
 _EPILOG = """\
@@ -47,10 +48,21 @@ _AUTH_TEMPLATE = """\
 # node has the file. Remove the old key after the last token that it signed has expired.
 keys = ["{key}"]
 
+[limits]
+# The limits of each principal, such as the subject of a token. A backend that serves all your users is one principal
+# too. If it needs more, raise these values, or give it a [[token]] entry with its own limits.
+# On each node and gateway:
+requests-per-second = 1000
+append-bytes-per-second = "10MiB"
+live-reads = 1000
+# In the whole deployment:
+streams = 100000
+stored-bytes = "10GiB"
+
 [tenants]
 # A stream under tenants/NAME/ counts against the quota of the tenant NAME, instead of that of its creator.
-# streams = 10000
-# stored-bytes = "1GiB"
+streams = 10000
+stored-bytes = "1GiB"
 
 # Scopes for requests without a token:
 # [anonymous]
@@ -108,6 +120,7 @@ def _run(parser: CommandParser, argv: list[str], _environ: Mapping[str, str]) ->
         return 0
     sys.stdout.write(
         f"written: {options.directory}/ node.toml, auth.toml, node.crt, node.key, ca.crt, ca.key\n"
+        f"limits:  review the rate limits and storage quotas in {options.directory}/auth.toml\n"
         f"next:    durable-streams serve --config {options.directory}/node.toml\n"
         f"then:    durable-streams token mint --auth-file {options.directory}/auth.toml --read chats/42 --ttl 1h\n"
     )

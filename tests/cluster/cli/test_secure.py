@@ -5,12 +5,14 @@ import stat
 import subprocess
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from durable_streams_client import Tls
 from durable_streams_client.cli import main
 from durable_streams_client.client import Client
 from durable_streams_client.errors import AuthenticationError
+from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.net.pki import subject_alt_names
 from durable_streams_cluster.server.node import run_node
@@ -37,6 +39,14 @@ def test_generates_and_renews_valid_node_configuration(tmp_path: Path, capsys: p
     assert subject_alt_names((folder / "node.crt").read_bytes()) == hosts
     assert main.main(["secure", str(tmp_path / "none"), "--renew"]) == 2
     assert main.main(["secure", str(folder), "--host", "a b"]) == 2
+
+
+def test_generated_policy_limits_every_principal_and_tenant(tmp_path: Path) -> None:
+    assert main.main(["secure", str(tmp_path / "secure")]) == 0
+    policy = parse((tmp_path / "secure" / "auth.toml").read_text())
+    user, tenant = policy.limits_for("durable-streams ann"), policy.limits_for("tenant acme")
+    assert None not in msgspec.structs.astuple(user)
+    assert (tenant.streams, tenant.stored_bytes) == (10_000, 1 << 30)
 
 
 def test_git_ignores_generated_files(tmp_path: Path) -> None:
