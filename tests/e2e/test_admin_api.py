@@ -13,20 +13,35 @@ from tests.e2e.chromium import Reports, serve_pages
 from tests.e2e.devtools import Browser, Tab, running_browser
 from tests.e2e.three_nodes import NODE_NAMES, three_node_cluster
 from tests.support.gateway_process import GatewayServer
-from tests.support.server_process import LOOPBACK, Server, running, wait_until
+from tests.support.server_process import LOOPBACK, Server, running, running_server, wait_until
 
 pytestmark = pytest.mark.nightly(part="browser")
 
 STATUS, TRANSFER = "/v1/admin/status", "/v1/admin/transfer-leadership"
 TIMEOUT_S = 30
+RESOLVER_RULES = f"--host-resolver-rules=MAP *.test {LOOPBACK}, MAP *.internal {LOOPBACK}"
 REQUESTS = """(async (base) => {
     const send = (path, init) => fetch(base + path, init).then((response) => response.status, () => "blocked");
     const post = {method: "POST", body: "{}"};
     return {
-        stream: await send("/v1/stream/"),
+        stream: await send("/v1/stream/s", {method: "PUT"}).then((status) => status < 300),
         status: await send("/v1/admin/status"),
         transfer: await send("/v1/admin/transfer-leadership", {...post, headers: {"content-type": "application/json"}}),
         simple: await send("/v1/admin/transfer-leadership", {...post, mode: "no-cors"}),
+    };
+})"""
+STREAM_REQUESTS = """(async (base) => {
+    const send = (path, init) => fetch(`${base}/v1/stream/${path}`, init).then((response) => response.status);
+    const follow = (body) => send("?live=sse", {method: "POST", body: JSON.stringify(body)});
+    return {
+        create: await send("mine", {method: "PUT", body: "a"}),
+        append: await send("mine", {method: "POST", body: "b"}),
+        read: await send("mine"),
+        follow: await follow({streams: [{url: "mine"}]}),
+        delete: await send("mine", {method: "DELETE"}),
+        list: await send(""),
+        followPrefix: await follow({prefixes: [{url: ""}]}),
+        deleteAll: await send("__ds/prefix?all=true", {method: "DELETE"}),
     };
 })"""
 SUBMIT_FORM = """((action) => {
@@ -84,24 +99,25 @@ async def test_other_websites_cannot_administer_the_cluster(servers: dict[str, S
     async def attack(browser: Browser, server: Server, other_origin: str) -> None:
         # Chromium sends Sec-Fetch-Site to a loopback URL, but only Origin to any other plain HTTP URL.
         rebound_url = server.url.replace(LOOPBACK, "evil.test")
+        private_url = server.url.replace(LOOPBACK, "node.internal")
         for page_origin, target in (
             (other_origin, server.url),
-            (other_origin.replace(LOOPBACK, "a.test"), rebound_url),
+            (other_origin.replace(LOOPBACK, "a.test"), private_url),
         ):
             posts = count_posts(server)
             tab = await open_page(browser, f"{page_origin}/blank.html")
             results = await tab.evaluate(f"{REQUESTS}({target!r})")
-            assert results == {"stream": 200, "status": "blocked", "transfer": "blocked", "simple": "blocked"}
+            assert results == {"stream": True, "status": "blocked", "transfer": "blocked", "simple": "blocked"}
             await tab.evaluate(f"{SUBMIT_FORM}({target + TRANSFER!r})")
             await tab.wait_until("document.body?.innerText.includes('pages of other origins')")
             assert count_posts(server) == posts + 3, "each attack reached the server"
 
         # After DNS rebinding, the attacker's script runs in an origin whose name resolves to the server.
         tab = await open_page(browser, f"{rebound_url}/openapi.json")
-        assert await tab.evaluate(f"{REQUESTS}('')") == {"stream": 200, "status": 403, "transfer": 403, "simple": 403}
+        assert await tab.evaluate(f"{REQUESTS}('')") == {"stream": False, "status": 403, "transfer": 403, "simple": 403}
 
     with serve_pages(Reports()) as other_origin:
-        async with running_browser(tmp_path, f"--host-resolver-rules=MAP *.test {LOOPBACK}") as browser:
+        async with running_browser(tmp_path, RESOLVER_RULES) as browser:
             before = get_shard(servers["n1"])
             for name in ("n1", "gateway"):
                 await attack(browser, servers[name], other_origin)
@@ -109,5 +125,22 @@ async def test_other_websites_cannot_administer_the_cluster(servers: dict[str, S
 
             tab = await open_page(browser, f"{servers['n1'].url}/openapi.json")
             results = await tab.evaluate(f"{REQUESTS}('')")
-            assert results == {"stream": 200, "status": 200, "transfer": 200, "simple": 400}
+            assert results == {"stream": True, "status": 200, "transfer": 200, "simple": 400}
             assert get_shard(servers["n1"])["term"] > before["term"]
+
+
+async def test_other_websites_can_use_only_streams_that_they_name(tmp_path: Path) -> None:
+    named = {"create": 201, "append": 204, "read": 200, "follow": 200, "delete": 204}
+    bulk = ("list", "followPrefix", "deleteAll")
+    with running_server() as server, serve_pages(Reports()) as local_origin:
+        async with running_browser(tmp_path, RESOLVER_RULES) as browser:
+            # Chromium sends Sec-Fetch-Site only to the first of these URLs.
+            for target in (server.url, server.url.replace(LOOPBACK, "node.internal")):
+                tab = await open_page(browser, f"{local_origin.replace(LOOPBACK, 'evil.test')}/blank.html")
+                assert await tab.evaluate(f"{STREAM_REQUESTS}({target!r})") == named | dict.fromkeys(bulk, 403)
+
+            tab = await open_page(browser, f"{server.url.replace(LOOPBACK, 'evil.test')}/openapi.json")
+            assert await tab.evaluate(f"{STREAM_REQUESTS}('')") == dict.fromkeys([*named, *bulk], 403)
+
+            tab = await open_page(browser, f"{local_origin}/blank.html")
+            assert await tab.evaluate(f"{STREAM_REQUESTS}({server.url!r})") == named | dict.fromkeys(bulk, 200)

@@ -70,7 +70,13 @@ class Session:
         has_fast_path = isinstance(app, HttpApp) and Behavior.ASGI_ONLY not in self.behavior
         self.recorder = RequestRecorder(app, has_fast_path=has_fast_path)
         self.state = SharedState(
-            LIMITS, clock, budget=ResponseBudget(LIMITS), origins=None, metrics=Metrics(), unauthenticated=None
+            LIMITS,
+            clock,
+            budget=ResponseBudget(LIMITS),
+            origins=None,
+            hosts=None,
+            metrics=Metrics(),
+            unauthenticated=None,
         )
         self.connection = Connection(self.recorder, self.state)
         self.transport = FakeTransport(self.connection, stalls=Behavior.STALLS in self.behavior)

@@ -38,6 +38,7 @@ def http_app(
         rng=rng or Random(1),
         metrics=metrics,
         public_url=public_url,
+        origins=None,
         cache_all_pages=cache_all_pages,
         extensions=extensions,
     )
@@ -47,6 +48,7 @@ def http_server(
     app: App, host: str, port: int, limits: Limits, *, origins: frozenset[bytes] | None = None, **options: Any
 ) -> HttpServer:
     budget = app.budget if isinstance(app, HttpApp) else ResponseBudget(limits)
+    options.setdefault("hosts", None)
     options.setdefault("unauthenticated", None)
     options.setdefault("metrics", Metrics())
     return HttpServer(app, host, port, limits, budget=budget, origins=origins, **options)

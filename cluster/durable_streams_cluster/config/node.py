@@ -249,6 +249,10 @@ class Config(ServerConfig):
         """Validate settings passed from Python, which are keyed and typed as in the TOML file. Raises ConfigError."""
         return cls.from_values(resolve_arguments(cls.settings(), arguments))
 
+    def _configured_host_names(self) -> list[str]:
+        # Without public-url, the callback URLs of subscriptions can have the advertised name.
+        return [*ServerConfig._configured_host_names(self), self.advertise]
+
     def _validate(self) -> Self:
         if not self.data_dir:
             self.values.reject("data-dir", "must not be empty")

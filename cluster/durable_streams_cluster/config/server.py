@@ -5,6 +5,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Self
+from urllib.parse import urlsplit
 
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.proxy import ProxyConfig
@@ -122,6 +123,22 @@ class ServerConfig(ABC):
     def from_values(cls, values: Values) -> Self:
         """Parse the settings and check them against each other. Raises ConfigError."""
         return values.build(cls, values=values)._validate()
+
+    def allowed_hosts(self, listener: Address) -> frozenset[bytes] | None:
+        """Return the public DNS names that an HTTP listener accepts in ``Host``, or None if it accepts all.
+
+        The check prevents DNS rebinding, which fails anyway against TLS or an auth file. It does not apply to a
+        listener that other machines can reach, because they may know this server by any name.
+        """
+        if not listener.is_loopback or self.auth_file is not None or self.tls is not None:
+            return None
+        return frozenset(name.lower().encode() for name in self._configured_host_names())
+
+    def _configured_host_names(self) -> list[str]:
+        # A development server that proxies requests for its pages passes its own name on.
+        names = [origin.decode().partition("://")[2].partition(":")[0] for origin in self.origins or ()]
+        public_name = urlsplit(self.public_url or "").hostname
+        return names if public_name is None else [*names, public_name]
 
     @abstractmethod
     def _validate(self) -> Self:

@@ -30,9 +30,10 @@ from durable_streams_cluster.common.fairness import FairCapacity, current_princi
 from durable_streams_cluster.common.limits import Limits, transfer_time_s
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.path_cache import PathCache
+from durable_streams_cluster.common.text import truncate
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.common.work_queue import WorkQueue
-from durable_streams_cluster.http_api import caching, event_source, js_module, pages, paths, requests, responses
+from durable_streams_cluster.http_api import caching, cors, event_source, js_module, pages, paths, requests, responses
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import prefixes as prefix_routes
 from durable_streams_cluster.http_api.auth import HttpAuthenticator, mark_authenticated
@@ -105,6 +106,7 @@ class HttpApp:
         rng: Random,
         metrics: Metrics,
         public_url: str | None,
+        origins: frozenset[bytes] | None,
         cache_all_pages: bool,
         extensions: Sequence[HttpExtension],
         deployment: Callable[[], str],
@@ -120,6 +122,7 @@ class HttpApp:
             rng: For jitter.
             metrics: Receives the request counts and latencies.
             public_url: Scheme, host and mount point for generated URLs. None uses those of each request.
+            origins: The origins that ``cors-origins`` lists, or None. Their pages may use every route.
             cache_all_pages: Whether caches may reuse pages that can be stale; see ``caching.cache_control``.
             extensions: Factories of additional routes.
             deployment: Returns the deployment ID, or an empty string while it is unknown.
@@ -137,6 +140,9 @@ class HttpApp:
         self._unauthenticated_bodies = FairCapacity(Limit.UNAUTHENTICATED_BODY_BYTES, limits.max_append_bytes, registry)
         self.compressor = ResponseCompressor(budget)
         self._public_url = None if public_url is None else public_url.encode()
+        self._trusted_origins = origins or frozenset()
+        if public_url is not None:
+            self._trusted_origins |= {cors.origin_of(public_url)}
         self.budget = budget
         auth = self.auth = HttpAuthenticator(authenticator, clock)
         self._decompressor = BodyDecompressor(limits.max_append_bytes, auth)
@@ -177,16 +183,18 @@ class HttpApp:
         self._stream_api = HttpApi(
             routes={
                 "stream.append": self._update_route("append", self._append, *TAIL_CONDITIONS.headers),
-                "stream.read": Route(_require("read"), self._read, is_multiplexable=True),
+                "stream.read": Route(_require("read"), self._read, is_multiplexable=True, allows_any_origin=True),
                 "stream.create": self._create_route(),
-                "stream.head": Route(_require("read"), self._head),
+                "stream.head": Route(_require("read"), self._head, allows_any_origin=True),
                 "stream.replace_metadata": self._update_route("append", self._replace_metadata, "If-Match"),
                 "stream.renew_lease": self._update_route("append", self._renew_lease),
                 "stream.trim": self._update_route("delete", self._trim, "Stream-Trim-Before"),
                 "stream.delete": self._update_route("delete", self._delete),
                 "stream.list": Route(_authorize_list, self._list),
                 # Its streams and prefixes are authorized one by one.
-                "stream.multiplex": Route(lambda _request, _path, _principal: None, self._multiplex),
+                "stream.multiplex": Route(
+                    lambda _request, _path, _principal: None, self._multiplex, allows_any_origin=True
+                ),
             },
             resolve=self._resolve_stream_route,
         )
@@ -277,6 +285,8 @@ class HttpApp:
         number of requests for the rate limit.
         """
         route = api.routes[name]
+        if not route.allows_any_origin:
+            self._reject_foreign_page(request)
         if route.authenticate is None:
             principal = await self.auth.authenticate(request.scope, request.headers)
         else:
@@ -302,6 +312,18 @@ class HttpApp:
             # The response may have started, and an error status would claim that a write in flight was not applied.
             raise ResponseAborted from None
         return None
+
+    def _reject_foreign_page(self, request: Request) -> None:
+        """Raise ``RequestRejected`` if authentication is disabled and a page of a foreign website sent the request."""
+        if self.auth.is_enabled or not cors.is_foreign_page(request.headers, self._trusted_origins):
+            return
+        self._metrics.cors_rejections += 1
+        origin = truncate(request.headers.get(b"origin", b"not sent").decode("latin-1"))
+        message = (
+            f"without authentication, a page of another website (origin: {origin}) may use only streams whose paths it "
+            "knows. Next step: serve the page from localhost, add its origin to cors-origins, or set auth-file"
+        )
+        raise RequestRejected(responses.problem(403, "forbidden", message, field="Origin"))
 
     async def _serve_openapi(self, scope: Scope, mount: bytes) -> Response:
         """Return the description of the API. It reveals no data, so it needs no credentials."""
@@ -368,7 +390,8 @@ class HttpApp:
                 return self._reject_update(path)
             return write(request, path, principal)
 
-        return Route(_require(operation), handle, conditions=Conditions([*conditions, "If-None-Match"]))
+        evaluated = Conditions([*conditions, "If-None-Match"])
+        return Route(_require(operation), handle, conditions=evaluated, allows_any_origin=True)
 
     async def _reject_update(self, path: str) -> Response:
         """Reject a write that needs an existing stream, but whose ``If-None-Match: *`` requires that there is none."""
@@ -393,7 +416,9 @@ class HttpApp:
     def _create_route(self) -> Route[str]:
         conditions = Conditions(["If-None-Match"])
         fallback = Route(self._authorize_repeated_create, self._confirm_existing, conditions=conditions)
-        return Route(self._authorize_create, self._create, conditions=conditions, fallback=fallback)
+        return Route(
+            self._authorize_create, self._create, conditions=conditions, allows_any_origin=True, fallback=fallback
+        )
 
     def _authorize_create(self, request: Request, path: str, principal: Principal) -> None:
         principal.check("create", path)
@@ -537,6 +562,8 @@ class HttpApp:
         body = await self._receive_body(request.headers, request.receive, self._body_budget(principal))
         decoded = await self._decode(multiplex_request.decode, principal, body, body, self._limits)
         del body
+        if decoded.prefixes:
+            self._reject_foreign_page(request)
         await self._multiplexed.serve(decoded, request, principal)
 
     async def _head(self, _request: Request, path: str, _principal: Principal) -> Response:
@@ -666,6 +693,16 @@ async def reject_origin(scope: Scope, _receive: Receive, send: Send) -> None:
     """Serve a request that ``cors.is_forbidden_write`` has identified (ASGI 3)."""
     message = "the page's origin may not write; add it to the cors-origins setting"
     await respond(scope, send, responses.forbidden(message, (), is_producer=_is_producer_append(scope), field="Origin"))
+
+
+async def reject_host(scope: Scope, _receive: Receive, send: Send) -> None:
+    """Serve a request whose ``Host`` has failed ``cors.is_allowed_host`` (ASGI 3)."""
+    host = truncate(dict(scope["headers"])[b"host"].decode("latin-1"))
+    message = (
+        f"the host {host} is not allowed: without authentication, this server accepts only local names, to prevent DNS "
+        "rebinding. Next step: use localhost or an IP address, set public-url to a URL with this host, or set auth-file"
+    )
+    await respond(scope, send, responses.forbidden(message, (), is_producer=_is_producer_append(scope), field="Host"))
 
 
 def _preflight(headers: dict[bytes, bytes], *, is_stream: bool) -> Response:

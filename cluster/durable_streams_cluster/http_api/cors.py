@@ -1,15 +1,29 @@
-"""CORS for a list of allowed origins. Pure.
+"""The checks of ``Origin`` and ``Host`` that protect a server from other websites. Pure.
 
 The application allows every origin, without credentials (``headers.COMMON``). If origins are listed, the frontend
 replaces that wildcard in each response, and rejects a POST from any other origin. Only a listed origin is ever allowed
 to use credentials.
+
+Two more checks protect a server without authentication; see docs/operations/security.md#cross-site-requests. The
+application serves a foreign page only on the routes that allow every origin, and a loopback listener rejects host names
+that an attacker could have pointed at it.
 """
 
+import re
 from collections.abc import Iterable
+from urllib.parse import urlsplit
 
 from durable_streams_cluster.http_api.caching import add_vary
 from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, Headers
 from durable_streams_cluster.http_api.responses import Header
+
+_PRIVATE_NAME = re.compile(rb"[^.]*|localhost\.|.+\.(localhost|internal)\.?|\d{1,3}(\.\d{1,3}){3}|\[[0-9a-f:.]+\]")
+"""The hosts that nobody can register in the public DNS: names without a dot, reserved domains and IP addresses."""
+_LOCAL_ORIGIN = re.compile(
+    rb"[a-z][a-z0-9+.-]*://(([a-z0-9_.-]+\.)?localhost\.?|127(\.\d{1,3}){3}|0\.0\.0\.0|\[::1?\])(:\d{1,5})?"
+)
+"""The origins of pages that the browser's own machine serves. ``null`` is not one: any site can obtain it."""
+_DEFAULT_PORTS = {b"http": b":80", b"https": b":443"}
 
 
 def restrict_origin(headers: Iterable[Header], origins: frozenset[bytes], origin: bytes | None) -> list[Header]:
@@ -40,3 +54,35 @@ def is_cross_origin(headers: Headers) -> bool:
         return site != b"same-origin" and not is_typed_url
     # Browsers send Sec-Fetch-Site only to HTTPS and loopback URLs.
     return origin is not None and origin.partition(b"://")[2] != headers.get(b"host")
+
+
+def is_foreign_page(headers: Headers, trusted_origins: frozenset[bytes]) -> bool:
+    """Return whether a request comes from a page that is not local, not in ``trusted_origins`` and not the server's."""
+    origin = headers.get(b"origin")
+    if origin is None:
+        return is_cross_origin(headers)
+    if origin in trusted_origins or _LOCAL_ORIGIN.fullmatch(origin):
+        return False
+    if is_cross_origin(headers):
+        return True
+    # After DNS rebinding, the attacker's page has the server's origin. That needs plain HTTP and a public name, to
+    # which browsers do not send Sec-Fetch-Site.
+    return b"sec-fetch-site" not in headers and not is_allowed_host(headers.get(b"host", b""), frozenset())
+
+
+def is_allowed_host(host: bytes, names: frozenset[bytes]) -> bool:
+    """Return whether a ``Host`` value is one of the lower-case ``names``, or cannot result from DNS rebinding.
+
+    In that attack, a website points its own DNS name at this server. The browser then treats both as one origin, and
+    only ``Host`` reveals the attack. The port is ignored, because port forwarding changes it.
+    """
+    name, colon, port = host.lower().rpartition(b":")
+    if not (colon and port.isdigit()):
+        name = host.lower()
+    return name in names or _PRIVATE_NAME.fullmatch(name) is not None
+
+
+def origin_of(url: str) -> bytes:
+    """Return the ``Origin`` that a browser sends for a page at an HTTP or HTTPS URL."""
+    parts = urlsplit(url.lower().encode())
+    return b"%b://%b" % (parts.scheme, parts.netloc.removesuffix(_DEFAULT_PORTS[parts.scheme]))

@@ -25,9 +25,9 @@ from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits, max_lingering
 from durable_streams_cluster.common.named_limits import Limit, Usage
-from durable_streams_cluster.http_api.app import METHODS, reject_origin
+from durable_streams_cluster.http_api.app import METHODS, reject_host, reject_origin
 from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICATED_KEY, certificate_names
-from durable_streams_cluster.http_api.cors import is_forbidden_write
+from durable_streams_cluster.http_api.cors import is_allowed_host, is_forbidden_write
 from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.http_api.responses import Header, problem
 from durable_streams_cluster.http_server.exchange import App, Exchange, ResponseState
@@ -91,12 +91,15 @@ class SharedState(ResponseState):
         *,
         budget: ResponseBudget,
         origins: frozenset[bytes] | None,
+        hosts: frozenset[bytes] | None,
         metrics: Metrics,
         unauthenticated: UnauthenticatedLimits | None,
     ) -> None:
         super().__init__(origins)
         self.origins = origins
         """The origins that CORS allows. None allows all."""
+        self.hosts = hosts
+        """The public DNS names that ``Host`` may have. None allows all."""
         self.metrics = metrics
         self.connections: set[Connection] = set()
         registry = metrics.limit_registry
@@ -132,6 +135,10 @@ class SharedState(ResponseState):
     def is_under_pressure(self) -> bool:
         """Whether this listener's connections hold at least half of the response budget."""
         return self.unsent_bytes >= self.limits.max_unsent_bytes // 2
+
+    def allows_host(self, host: bytes) -> bool:
+        """Return whether the listener serves requests with this ``Host`` value."""
+        return self.hosts is None or is_allowed_host(host, self.hosts)
 
     def set_unsent_bytes(self, connection: "Connection", unsent: int) -> None:
         """Record the unsent bytes of a connection, here and in the response budget."""
@@ -225,7 +232,7 @@ class Connection(asyncio.Protocol):
         pending_exchange: An exchange that the application has not seen yet. It starts after the whole read is parsed,
             so that a body in the same read is available to the fast path. It may also wait for a small body; see
             ``MAX_AWAITED_BODY_BYTES``.
-        valid_host: The last ``Host`` value that passed validation. Most connections send only one.
+        valid_host: The last ``Host`` value that was valid and allowed. Most connections send only one.
         is_unauthenticated: Whether the connection still draws on the budget of unauthenticated connections.
         principal: The principal whose share the connection counts against, if any.
         backlog: Input that waits for a permit.
@@ -665,19 +672,26 @@ class Connection(asyncio.Protocol):
             return  # Its body was rejected, or the previous response closed the connection.
         # A client that is not reading takes the ASGI path, whose ``send`` applies backpressure.
         needs_asgi = exchange.more_body or exchange.repeated_headers or self.flow.write_paused
-        app, origins = self.app, self.server_state.origins
-        if (
-            origins is not None
-            and b"origin" in exchange.headers  # Saves a call for clients other than browsers.
-            and is_forbidden_write(exchange.method, exchange.headers, origins)
-        ):
-            self.server_state.metrics.count_cors_rejection(exchange.method)
-            app, needs_asgi = reject_origin, True
+        origins = self.server_state.origins
+        if origins is not None and b"origin" in exchange.headers:  # Saves a call for clients other than browsers.
+            needs_asgi = needs_asgi or is_forbidden_write(exchange.method, exchange.headers, origins)
         if needs_asgi or self.fast_path is None or not self.fast_path(exchange):
-            task = self.loop.create_task(exchange.run_asgi(app))
+            task = self.loop.create_task(exchange.run_asgi(self._select_app(exchange)))
             exchange.cancel_on_disconnect(task)
             self.server_state.tasks.add(task)
             task.add_done_callback(self.server_state.tasks.discard)
+
+    def _select_app(self, exchange: Exchange) -> App:
+        """Return the listener's application, or one that rejects the request because of its ``Host`` or ``Origin``."""
+        state = self.server_state
+        host = exchange.headers.get(b"host", b"")
+        if host != self.valid_host and not state.allows_host(host):
+            state.metrics.count_cors_rejection(exchange.method)
+            return reject_host
+        if state.origins is not None and is_forbidden_write(exchange.method, exchange.headers, state.origins):
+            state.metrics.count_cors_rejection(exchange.method)
+            return reject_origin
+        return self.app
 
     def _close(self) -> None:
         """Flush the coalesced responses, then close."""
@@ -694,7 +708,10 @@ class Connection(asyncio.Protocol):
         """Reject a Host that is invalid, repeated or, except in HTTP/1.0, missing (RFC 9112 3.2)."""
         host = self.headers.get(b"host")
         if host is not None and is_valid_host(host) and all(name != b"host" for name, _ in self.repeated_headers):
-            self.valid_host = host
+            if self.server_state.allows_host(host):
+                self.valid_host = host
+            else:
+                self.fast_path = None  # The fast path does not check Host. ``_select_app`` does, for each request.
         elif host is not None or version >= "1.1":
             raise _RejectedError(400)
 

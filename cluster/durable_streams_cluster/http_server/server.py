@@ -48,6 +48,7 @@ class HttpServer:
         *,
         budget: ResponseBudget,
         origins: frozenset[bytes] | None,
+        hosts: frozenset[bytes] | None,
         metrics: Metrics,
         unauthenticated: UnauthenticatedLimits | None,
         name: str = "http",
@@ -64,7 +65,8 @@ class HttpServer:
             limits: Per-connection and listener-wide limits.
             budget: Receives the count of response bytes that clients have not read.
             origins: The origins that CORS allows. None allows all.
-            metrics: Receives the count of requests from other origins.
+            hosts: The public DNS names that ``Host`` may have; see ``cors.is_allowed_host``. None allows all.
+            metrics: Receives the count of requests that are rejected because of their origin or host.
             unauthenticated: The budget of a connection until the application calls ``mark_authenticated`` for one of
                 its requests. None if authentication is disabled.
             name: The listener's name in logs, errors and metrics.
@@ -82,6 +84,7 @@ class HttpServer:
             clock or SystemClock(),
             budget=budget,
             origins=origins,
+            hosts=hosts,
             metrics=metrics,
             unauthenticated=unauthenticated,
         )

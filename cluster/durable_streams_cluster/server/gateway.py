@@ -213,6 +213,7 @@ class Gateway:
             rng=SystemRandom(),
             metrics=self.metrics,
             public_url=config.public_url,
+            origins=config.origins,
             cache_all_pages=config.cache_all_pages,
             deployment=lambda: self._topology.origin,
             extensions=[
@@ -231,6 +232,7 @@ class Gateway:
             limits,
             budget=app.budget,
             origins=config.origins,
+            hosts=config.allowed_hosts(config.http),
             metrics=self.metrics,
             unauthenticated=security.unauthenticated_limits(limits),
             reuse_port=reuse_port,
@@ -264,6 +266,7 @@ class Gateway:
             )
         self.ops = build_ops_server(
             config.ops,
+            hosts=config.allowed_hosts(config.ops),
             readiness=self._readiness,
             metrics=self.metrics,
             limits=limits,

@@ -45,7 +45,13 @@ class Readiness:
 
 
 def build_ops_server(
-    address: Address, *, readiness: Readiness, metrics: Metrics, limits: Limits, certificates: TlsReloader | None
+    address: Address,
+    *,
+    hosts: frozenset[bytes] | None,
+    readiness: Readiness,
+    metrics: Metrics,
+    limits: Limits,
+    certificates: TlsReloader | None,
 ) -> HttpServer:
     """Build the listener for ``/livez``, ``/readyz`` and ``/metrics``."""
     limits = replace(limits, max_connections=OPS_CONNECTIONS)
@@ -59,6 +65,7 @@ def build_ops_server(
         limits,
         budget=budget,
         origins=None,
+        hosts=hosts,
         metrics=Metrics(),  # The limits of this listener must not be mistaken for those of clients.
         unauthenticated=unauthenticated,
         name="ops",

@@ -257,6 +257,7 @@ class NodeServices(Generic[F]):
             rng=rng,
             metrics=metrics,
             public_url=config.public_url,
+            origins=config.origins,
             cache_all_pages=config.cache_all_pages,
             deployment=grpc_handlers.deployment,
             extensions=[

@@ -226,7 +226,7 @@ class Metrics:
             self.limit_registry.rejections[limit] += 1
 
     def count_cors_rejection(self, method: str) -> None:
-        """Count one request that gets 403 because of its origin. It never reaches the application."""
+        """Count one request that gets 403 because of its origin or host. It never reaches the application."""
         self.cors_rejections += 1
         self.count_request(method, 403)
 
@@ -252,7 +252,7 @@ class Metrics:
         yield gauge("build_info", "Server version; always 1.", {__version__: 1}, "version")
         requests = {(method, str(status)): count for (method, status), count in self.http_requests.items()}
         yield counter("http_requests", "Completed HTTP requests.", requests, "method", "status")
-        cors_help = "Requests rejected with 403 because cors-origins does not list their origin."
+        cors_help = "Requests rejected with 403 because their Origin or Host is not allowed."
         yield counter("cors_rejections", cors_help, self.cors_rejections)
         http_help = "Time until the response starts, by route. Excludes live reads. Stream appends are sampled."
         yield histograms("http_request_seconds", http_help, self.http_request_seconds, "route")

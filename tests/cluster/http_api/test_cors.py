@@ -1,4 +1,4 @@
-"""Credentialed CORS of an embedded node. ``http_server/test_server.py`` covers the listener."""
+"""Origin and host checks, and CORS of an embedded node. ``http_server/test_server.py`` covers the listener."""
 
 import httpx
 import pytest
@@ -6,6 +6,7 @@ import pytest
 from durable_streams_cluster import EmbeddedNode
 from durable_streams_cluster.common.errors import ConfigError
 from durable_streams_cluster.config.server import parse_origins
+from durable_streams_cluster.http_api import cors
 
 MINE, OTHER = "https://mine.test", "https://other.test"
 
@@ -77,3 +78,47 @@ async def test_stores_append_only_from_listed_or_own_origin(
 def test_ignores_default_port_of_listed_origin() -> None:
     origins = parse_origins("https://a.test:443,http://b.test:80,http://c.test:443")
     assert origins == {b"https://a.test", b"http://b.test", b"http://c.test:443"}
+
+
+def test_allows_only_configured_hosts_and_those_outside_the_public_dns() -> None:
+    names = frozenset([b"mine.test"])
+    allowed = b"x gateway:4537 LOCALHOST:1 localhost. a.localhost host.docker.internal:80 10.0.0.1:9 [::1] [::1]:1"
+    for host in (b"", b"Mine.test:8443", *allowed.split()):
+        assert cors.is_allowed_host(host, names), host
+    rejected = (
+        b"evil.test evil.test.:1 evil. a.mine.test localhost.evil.test 127.0.0.1.evil.test a.notlocalhost a.test:"
+    )
+    for host in rejected.split():
+        assert not cors.is_allowed_host(host, names), host
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({}, 200),
+        ({"sec-fetch-site": "none"}, 200),
+        ({"origin": "http://localhost:5173", "sec-fetch-site": "cross-site"}, 200),
+        ({"origin": "http://127.0.0.1:3000"}, 200),
+        ({"origin": "http://[::1]:3000"}, 200),
+        ({"origin": "tauri://localhost"}, 200),
+        ({"origin": MINE, "sec-fetch-site": "cross-site"}, 200),
+        ({"origin": "https://public.test"}, 200),
+        ({"origin": "http://10.0.0.1:8000", "host": "10.0.0.1:8000"}, 200),
+        ({"origin": "https://app.test", "host": "app.test", "sec-fetch-site": "same-origin"}, 200),
+        ({"origin": OTHER}, 403),
+        ({"origin": "null"}, 403),
+        ({"origin": "http://localhost.evil.test"}, 403),
+        ({"origin": "http://127.0.0.1.evil.test"}, 403),
+        ({"origin": "http://203.0.113.1"}, 403),
+        ({"origin": "http://rebound.test", "host": "rebound.test"}, 403),
+        ({"sec-fetch-site": "cross-site"}, 403),
+    ],
+)
+async def test_deletes_prefix_only_for_local_listed_or_own_page(headers: dict[str, str], status: int) -> None:
+    async with (
+        EmbeddedNode(None, cors_origins=[MINE], public_url="https://Public.test:443/streams") as node,
+        httpx.AsyncClient(transport=httpx.ASGITransport(node.asgi), base_url="http://h/v1/stream/") as client,
+    ):
+        await client.put("a/1")
+        assert (await client.delete("__ds/prefix?prefix=a/", headers=headers)).status_code == status
+        assert (await client.head("a/1")).status_code == (404 if status == 200 else 200)

@@ -304,3 +304,25 @@ async def test_failure_mid_body_closes_connection() -> None:
         client = await world.connect()
         client.send(GET)
         assert (await client.read_until_closed()).endswith(b"5\r\nbegin\r\n")
+
+
+async def test_rejects_each_request_for_another_host_before_the_fast_path() -> None:
+    class App:
+        def begin(self, request: Any) -> bool:
+            request.respond(200, [(b"content-length", b"0")], b"")
+            return True
+
+        async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+            await echo(scope, receive, send)
+
+    hosts = [b"localhost", b"evil.test", b"evil.test", b"mine.test:8080", b"evil.test", b"localhost"]
+    requests = [b"POST / HTTP/1.1\r\nhost: %b\r\ncontent-length: 1\r\n\r\nx" % host for host in hosts]
+    expected = [200, 403, 403, 200, 403, 200]
+    async with serving(App(), hosts=frozenset([b"mine.test"])) as world:
+        client = await world.connect()
+        for request, status in zip(requests, expected, strict=True):
+            client.send(request)
+            assert await client.status() == status
+        pipelining = await world.connect()
+        pipelining.send(b"".join(requests))
+        assert [await pipelining.status() for _ in requests] == expected

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, nullcontext
+from dataclasses import replace
 from hashlib import sha256
 from uuid import UUID
 
@@ -73,6 +74,8 @@ class ProxyApi:
             "proxy.abort_named": Route(require_proxy_scope, self._abort_named, self._authenticate_client),
             "proxy.delete": Route(require_proxy_scope, self._delete, self._authenticate_client, credentials_only),
         }
+        # Every route needs a secret, a token or a signed URL, which a foreign website does not have.
+        routes = {name: replace(route, allows_any_origin=True) for name, route in routes.items()}
         return HttpApi(routes=routes, resolve=_resolve, drain=self._responses.drain)
 
     # -------------------------------------------------------------------------------------------------- authentication

@@ -4,7 +4,6 @@ The stream API allows every origin by default, as the protocol intends. The admi
 ``cors-origins`` says. Otherwise, any page that an operator opens could administer a node without authentication.
 """
 
-import re
 from collections.abc import Iterable
 from urllib.parse import urlsplit
 
@@ -13,8 +12,6 @@ from durable_streams_cluster.http_api.extensions import RequestRejected
 from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, Headers
 from durable_streams_cluster.http_api.responses import Header
 
-_NON_DNS_HOST = re.compile(rb"(localhost|\d{1,3}(\.\d{1,3}){3}|\[[0-9a-f:.]{2,45}\])(:\d{1,5})?")
-"""The hosts that a browser never looks up in the DNS, with an optional port."""
 _RESOURCE_POLICY = b"cross-origin-resource-policy"
 
 
@@ -22,10 +19,10 @@ class CrossSiteGuard:
     """The checks of a request's ``Origin``, ``Sec-Fetch-Site`` and ``Host`` headers."""
 
     def __init__(self, public_url: str | None) -> None:
-        """Initialize the guard. ``public_url`` names the only DNS name that is trusted."""
-        url = urlsplit((public_url or "").lower().encode())
-        self._public_origin = b"%b://%b" % (url.scheme, url.netloc) if url.netloc else None
-        self._public_hostname = url.hostname
+        """Initialize the guard. ``public_url`` has the only public DNS name that is trusted."""
+        self._public_origin = None if public_url is None else cors.origin_of(public_url)
+        hostname = urlsplit(public_url or "").hostname
+        self._hosts = frozenset([hostname.encode()] if hostname else [])
 
     def check_origin(self, headers: Headers) -> None:
         """Raise ``RequestRejected`` if a page of another origin sent the request."""
@@ -37,16 +34,14 @@ class CrossSiteGuard:
     def check_host(self, headers: Headers) -> None:
         """Raise ``RequestRejected`` if the request may be the result of DNS rebinding.
 
-        An attacker can point the DNS name of their page at this server. The browser then treats both as one origin,
-        and only ``Host`` reveals the attack. HTTPS would prevent it, but the scheme of a request is no evidence: an
-        ASGI server may take it from ``X-Forwarded-Proto``, which the page can set.
+        HTTPS would prevent the attack, but the scheme of a request is no evidence: an ASGI server may take it from
+        ``X-Forwarded-Proto``, which the page can set.
         """
-        host = headers.get(b"host", b"").lower()
-        if not _NON_DNS_HOST.fullmatch(host) and host.partition(b":")[0] != self._public_hostname:
+        if not cors.is_allowed_host(headers.get(b"host", b""), self._hosts):
             raise _reject(
                 "Host",
-                "without credentials, the admin API accepts only an IP address, localhost or the host of public-url, "
-                "to prevent DNS rebinding. Next step: use one of them, set public-url, or authenticate",
+                "without credentials, the admin API accepts only an IP address, a local name or the host of "
+                "public-url, to prevent DNS rebinding. Next step: use one of them, set public-url, or authenticate",
             )
 
 

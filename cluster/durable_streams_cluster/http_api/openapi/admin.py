@@ -118,7 +118,7 @@ _TRANSFER: Schema = {
 SECTION = Section(
     title="Admin",
     description="These operations reject pages of other origins. A request without credentials must address the server "
-    "by an IP address, as `localhost`, or by the host of `public-url`.",
+    "by an IP address, by a local name such as `localhost`, or by the host of `public-url`.",
     operations=[
         Operation(
             name="getClusterStatus",

@@ -150,8 +150,6 @@ class _Builder:
     def _operation(self, section: Section, operation: Operation) -> Json:
         responses = {str(status or "default"): self._success(each) for status, each in operation.responses.items()}
         errors = [*operation.errors, *(general.LISTENER_ERRORS if section.server is None else ())]
-        if operation.method == "POST":
-            errors.append(general.FORBIDDEN_ORIGIN)
         for status, group in group_by_status(errors).items():
             alternative = operation.responses.get(status) or operation.responses.get(ANY_STATUS)
             responses[str(status)] = self._error(group, alternative, has_body=operation.method != "HEAD")

@@ -29,6 +29,7 @@ CREDENTIALS = (_TOKEN, QUERY_TOKEN, _CERTIFICATE)
 
 LISTENER_ERRORS = (
     Error(400, "bad_request"),
+    Error(403, "forbidden"),
     Error(405, "method_not_allowed", [streams.ALLOW]),
     Error(408, "request_timeout"),
     Error(414, "target_too_long"),
@@ -36,8 +37,6 @@ LISTENER_ERRORS = (
     streams.UNAVAILABLE,
 )
 """The errors that the listener sends for any route."""
-FORBIDDEN_ORIGIN = Error(403, "forbidden")
-"""The error that the listener sends for a POST from an origin that is not listed."""
 
 _TEXT: Content = {"text/plain": STRING}
 _PREFLIGHT_HEADERS = (
