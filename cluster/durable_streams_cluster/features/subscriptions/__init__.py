@@ -4,6 +4,7 @@ Each subscription is stored as a log of changes in a reserved stream.
 
 - ``errors``, ``model``, ``leases``, ``patterns``, ``validation``: values and rules, without I/O.
 - ``index``, ``service``, ``compactor``: the in-memory state, compare-and-append changes to it, and log compaction.
+- ``pending``: the fair order of the streams that have pending work.
 - ``quota``: the limits on subscriptions and links, per owner and in total.
 - ``catalog``, ``watch_client``, ``watch_server``, ``wake_streams``, ``shard_calls``: streams on other shards.
 - ``pacer``: the bound on the work of all of these, and its fair division among owners.

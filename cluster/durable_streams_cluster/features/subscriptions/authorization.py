@@ -60,7 +60,7 @@ class Subscriber:
 
     def owns(self, subscription: IndexedSubscription) -> bool:
         """Return whether the caller has the rights of the subscription's owner."""
-        return subscription.owner in (None, self.name) or self.scopes.is_admin
+        return subscription.creator in (None, self.name) or self.scopes.is_admin
 
     def may_list(self, pattern: Pattern) -> bool:
         """Return whether the caller may list the streams that a pattern can match."""
@@ -77,6 +77,18 @@ class SubscriptionAuthorizer:
         """Create the authorizer. ``authenticator`` is None if authentication is disabled."""
         self._authenticator = authenticator
         self._pacer = pacer
+
+    def find_owner(self, caller: Subscriber) -> str | None:
+        """Return the owner that is charged for the caller's subscriptions.
+
+        This is the tenant if the caller may subscribe only to the streams of one, and otherwise the caller. A backend
+        is thus never subject to the quota of a tenant that it serves.
+        """
+        if self._authenticator is None or caller.name is None:
+            return caller.name
+        tenants = {self._authenticator.find_tenant(path) for path in caller.scopes.granted_paths("subscribe")}
+        tenant = tenants.pop() if len(tenants) == 1 else None
+        return tenant or caller.name
 
     async def check_spec(self, caller: Subscriber, spec: CanonicalSpec, paths: Collection[str]) -> None:
         """Require the scopes for a spec's pattern and wake stream, and for ``paths``."""
@@ -95,6 +107,8 @@ class SubscriptionAuthorizer:
         """Require the right to modify a subscription, whose creation may be incomplete."""
         if subscription.definition is not None:
             await self.check_may_access(caller, subscription)
+        elif subscription.owner == self.find_owner(caller):
+            return  # The creator is not stored yet.
         if not caller.owns(subscription):
             raise forbidden("only the owner of a subscription or an admin may modify it")
 

@@ -295,14 +295,7 @@ class WakeDispatcher:
         elif is_revoked:
             await self._revoke_wake(subscription, state)
         elif wake is None:
-            new_lease = leases.start_wake(lease, self._new_wake_id(), now_ms)
-            writes = [self._swap_lease(subscription, lease, new_lease)]
-            if spec.type == "pull-wake":
-                # Publish the event without waiting for the lease write. If a worker claims before that write commits,
-                # the claim itself starts the wake.
-                state.last_delivered = new_lease.wake
-                writes.append(self._deliver(subscription, state, new_lease))
-            await asyncio.gather(*writes)
+            await self._start_wake(subscription, lease)
         elif wake.due_ms > now_ms:
             await self._wait_for_change(state, wake.due_ms - now_ms)
         elif wake.holder is not None:
@@ -319,6 +312,17 @@ class WakeDispatcher:
         else:
             await self._swap_lease(subscription, lease, leases.schedule_redelivery(lease, now_ms))
         return True
+
+    async def _start_wake(self, subscription: IndexedSubscription, lease: SubscriptionLease) -> None:
+        """Store a new wake, which the next step delivers.
+
+        The event must not precede this write. A claim that finds no work could not end the wake otherwise.
+        """
+        if lease.ended_by == leases.ENDED_WITHOUT_WORK:
+            # Another shard may have trimmed the work without a notice, which only the claim's node has found out.
+            await self._service.watches.refresh(subscription, MAX_STREAMS_PER_WAKE)
+        wake_id = self._new_wake_id()
+        await self._swap_lease(subscription, lease, leases.start_wake(lease, wake_id, self._service.now_ms()))
 
     async def _revoke_wake(self, subscription: IndexedSubscription, state: _DispatchState) -> None:
         """Abort deliveries and end the wake, which fences its worker. Without a wake, wait for resumption."""

@@ -80,7 +80,9 @@ class LocalSubscriptions:
             )
             raise SubscriptionError("WEBHOOK_URL_REJECTED", reason)
         await self._authorizer.check_credential_resolves(caller)
-        created = await self._service.create(name, canonical_spec, base_url, caller.name, caller.credential)
+        definition = Definition(canonical_spec, self._clock.wall_ms(), base_url, caller.credential, caller.name)
+        owner = self._authorizer.find_owner(caller)
+        created = await self._service.create(name, definition, owner, is_admin=caller.scopes.is_admin)
         if created:
             with errors_as_unknown_outcome():
                 subscription = await self._service.get(name)
@@ -89,7 +91,7 @@ class LocalSubscriptions:
                 return await self._describe(caller, subscription), True
         subscription = await self._service.get(name)
         may_adopt = subscription.checked_definition.spec == canonical_spec and caller.owns(subscription)
-        if may_adopt and (subscription.owner == caller.name or await self._authorizer.is_suspended(subscription)):
+        if may_adopt and (subscription.creator == caller.name or await self._authorizer.is_suspended(subscription)):
             await self._replace_credential(caller, subscription)
         return await self._describe(caller, subscription), False
 
@@ -146,7 +148,10 @@ class LocalSubscriptions:
         """
         caller, index = Subscriber(principal), self._service.index
         await self._service.read_barrier()
-        await (index.catch_up_all() if caller.scopes.is_admin else index.catch_up_owner(caller.name))
+        if caller.scopes.is_admin:
+            await index.catch_up_all()
+        else:
+            await index.catch_up_owner(self._authorizer.find_owner(caller))
         await self._pacer.acquire(caller.name, len(index.by_name) // 50)  # Sorting.
         visible = []
         for name in sorted(index.by_name):
@@ -199,7 +204,7 @@ class LocalSubscriptions:
 
         subscription = await self._service.get(name)
         await authorize(subscription)
-        if subscription.owner == caller.name:
+        if subscription.creator == caller.name:
             await self._authorizer.check_credential_resolves(caller)
             await self._replace_credential(caller, subscription)
         await self._service.link(name, paths, subscription.owner, authorize_with_own_credential)

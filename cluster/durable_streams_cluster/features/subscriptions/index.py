@@ -11,7 +11,7 @@ the stream has pending work.
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
@@ -35,6 +35,7 @@ from durable_streams_cluster.features.subscriptions.model import (
 )
 from durable_streams_cluster.features.subscriptions.pacer import Pacer, match_units
 from durable_streams_cluster.features.subscriptions.patterns import Pattern, candidate_prefixes
+from durable_streams_cluster.features.subscriptions.pending import PathPool, PendingStreams
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
@@ -50,6 +51,11 @@ _SHARED_WORK = RESERVED_PREFIX
 """The name under which the shared queue is paced. No principal has this name."""
 
 T = TypeVar("T")
+
+
+def count_path_bytes(paths: Iterable[str]) -> int:
+    """Return the total size of paths in UTF-8."""
+    return sum(len(path.encode()) for path in paths)
 
 
 class Target(NamedTuple):
@@ -78,6 +84,7 @@ class IndexedSubscription(Subscription):
         "__weakref__",
         "coverage_cache",
         "delayed",
+        "explicit_path_bytes",
         "explicit_paths",
         "failing",
         "log_path",
@@ -90,20 +97,22 @@ class IndexedSubscription(Subscription):
         "remote_streams",
     )
 
-    def __init__(self, name: str, ref: StreamRef, owner: str | None) -> None:
+    def __init__(self, name: str, ref: StreamRef, owner: str | None, paths: PathPool) -> None:
         super().__init__(name)
         self.log_path = LOG_PREFIX + name
         self.ref = ref
         """The log stream. A subscription that is recreated under the same name has a different one."""
         self.owner = owner
-        """The principal that may modify the subscription and is charged for it. None without authentication."""
+        """The tenant or principal that is charged for the subscription. None without authentication."""
         self.offset: Offset = START
         """Offset up to which the log has been applied."""
         self.pattern: Pattern | None = None
         self.explicit_paths: dict[str, None] = {}
         """Paths of the explicitly linked streams, as an ordered set."""
-        self.pending: OrderedDict[str, None] = OrderedDict()
-        """Paths of the streams with unacknowledged data, in order of discovery, except for those in ``delayed``."""
+        self.explicit_path_bytes = 0
+        """Total size of ``explicit_paths`` and of the paths in the spec, which remain after they are unlinked."""
+        self.pending = PendingStreams(paths)
+        """Paths of the streams with unacknowledged data, except for those in ``delayed``."""
         self.failing: dict[str, StoredCheckpoint] = {}
         """The checkpoints of the streams whose next message has failed, by path."""
         self.delayed: dict[str, int] = {}
@@ -120,6 +129,11 @@ class IndexedSubscription(Subscription):
         """The definition, for callers that know that the subscription has been fully created."""
         assert self.definition is not None
         return self.definition
+
+    @property
+    def creator(self) -> str | None:
+        """The principal that may modify the subscription. Until the creation is complete, this is the owner."""
+        return self.definition.creator if self.definition is not None else self.owner
 
     @property
     def last_error(self) -> DeliveryFailure | None:
@@ -217,6 +231,7 @@ class SubscriptionIndex:
         """Changed paths and subscriptions, by owner. A queue exists for as long as its task runs."""
         self._wake_streams: Counter[str] = Counter()
         """Number of subscriptions that use each of this shard's wake streams, by path."""
+        self._paths = PathPool()
         self._wakeup = asyncio.Event()
         self._has_failed = False
         self.rebuild_count = 0
@@ -320,7 +335,7 @@ class SubscriptionIndex:
         if not isinstance(stream, tuple):
             return
         if subscription is None:
-            subscription = self.by_name[name] = IndexedSubscription(name, stream[0], stream[1].owner)
+            subscription = self.by_name[name] = IndexedSubscription(name, stream[0], stream[1].owner, self._paths)
             self.by_owner.setdefault(subscription.owner, {})[name] = subscription
         self._enqueue(subscription.owner, subscription)
 
@@ -380,7 +395,8 @@ class SubscriptionIndex:
             return
         if is_new:
             self._index_spec(subscription)
-            paths = [path for path, link in subscription.links.items() if link.explicit]
+            # The log may hold cursors of streams that were deleted since. Refreshing a local path drops them.
+            paths = [path for path, link in subscription.links.items() if link.explicit or self.is_local(path)]
         else:
             paths = [path for change in changes for path in change.links]
         for path in paths:
@@ -390,6 +406,8 @@ class SubscriptionIndex:
                 self.refresh_pending(subscription, path)
         for path in paths:
             await self._pacer.acquire(subscription.owner, match_units(path))
+            if not is_new:
+                subscription.pending.end_turn(path)
             self.refresh_pending(subscription, path)
         self._notify(subscription)
 
@@ -420,6 +438,7 @@ class SubscriptionIndex:
     def _index_spec(self, subscription: IndexedSubscription) -> None:
         spec = subscription.checked_definition.spec
         subscription.remote_resets += 1
+        subscription.explicit_path_bytes += count_path_bytes(spec.streams)
         if spec.pattern is not None:
             subscription.pattern = Pattern(spec.pattern)
             self._watch(f"{subscription.pattern.prefix}/", subscription)
@@ -438,6 +457,7 @@ class SubscriptionIndex:
         """Remove a subscription's pattern, links and wake stream from the index, and clear its definition."""
         if subscription.definition is not None:
             spec = subscription.definition.spec
+            subscription.explicit_path_bytes -= count_path_bytes(spec.streams)
             if subscription.pattern is not None and spec.pattern is not None:
                 self._unwatch(f"{subscription.pattern.prefix}/", subscription)
                 self._notify_target(subscription, Target(spec.pattern, is_pattern=True), is_followed=False)
@@ -460,9 +480,11 @@ class SubscriptionIndex:
         subscription.coverage_cache = {}
         if is_explicit:
             subscription.explicit_paths[path] = None
+            subscription.explicit_path_bytes += count_path_bytes([path])
             self._watch(path, subscription)
         else:
             del subscription.explicit_paths[path]
+            subscription.explicit_path_bytes -= count_path_bytes([path])
             self._unwatch(path, subscription)
         self._notify_target(subscription, Target(path, is_pattern=False), is_followed=is_explicit)
 
@@ -515,6 +537,7 @@ class SubscriptionIndex:
         to a stream that was created after that observation, and is kept.
         """
         await self._pacer.acquire(owner, match_units(path))
+        path = self._paths.get(path)
         for watcher in self._find_owner_watchers(owner, path):
             await self._pacer.acquire(owner)
             if isinstance(watcher, StreamObserver):
@@ -556,7 +579,8 @@ class SubscriptionIndex:
             return None
         ref, meta = stream
         fork_position = meta.parent.fork_position if meta.parent is not None else 0
-        return StreamState(ref.id, meta.head, meta.tail, fork_position, meta.generations, path in self._wake_streams)
+        is_wake_stream = path in self._wake_streams
+        return StreamState(ref.id, meta.head, meta.tail, fork_position, meta.generations, is_wake_stream, meta.owner)
 
     def contains(self, subscription: IndexedSubscription) -> bool:
         """Return whether a subscription is still the current one under its name."""
@@ -595,10 +619,10 @@ class SubscriptionIndex:
                 subscription.delayed[path], is_pending = link.stored.retry_at_ms, False
         if is_pending == (path in subscription.pending):
             return was_delayed != (path in subscription.delayed)
-        if is_pending:
-            subscription.pending[path] = None
+        if is_pending and stream is not None:
+            subscription.pending.add(path, stream.owner)
         else:
-            del subscription.pending[path]
+            subscription.pending.remove(path)
         return True
 
     def has_pending(self, subscription: IndexedSubscription) -> bool:

@@ -20,6 +20,8 @@ MIN_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS = 1_000, 60_000
 JITTER = 0.2
 WEBHOOK_HOLDER = "webhook"
 """Holder name recorded for a lease that a webhook accepted."""
+ENDED_WITHOUT_WORK = "no-work"
+"""The value of ``ended_by`` after a claim found that the work of a wake was deleted or trimmed."""
 MAX_REDELIVERY_DELAY_MS = 600_000
 """Upper bound of the redelivery delay for an unclaimed wake, which starts at the lease TTL and doubles."""
 

@@ -44,6 +44,8 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     """URL prefix of streams as seen by the creator, such as ``https://HOST/v1/stream``."""
     credential: CredentialRef
     """The credential on whose authority the subscription acts."""
+    creator: str | None = None
+    """The principal that created the subscription, and may modify it. None if every principal may."""
 
 
 class StoredCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -80,6 +82,7 @@ class StreamState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The end of the inherited data, or 0 if the stream is not a fork."""
     generations: tuple[Generation, ...]
     is_wake_stream: bool
+    owner: str | None = None
 
     def offset_at(self, position: int) -> Offset:
         """Return the offset of an append boundary."""

@@ -4,7 +4,8 @@ In a pattern, ``*`` matches one path segment and ``**`` matches zero or more. ``
 Matching never backtracks: it takes one step for each segment of the pattern, whatever the path.
 """
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from itertools import accumulate, takewhile
 
@@ -43,6 +44,36 @@ class Pattern:
             else:
                 reachable = (reachable & positions.get(literal, 0)) << 1
         return bool(reachable >> length & 1)
+
+    def may_overlap(self, other: "Pattern") -> bool:
+        """Return whether some path may match both patterns. The result is never False for patterns that overlap."""
+        if not self._has_globstar and not other._has_globstar and len(self._segments) != len(other._segments):
+            return False
+        for step in (1, -1):  # Compare the segments before the first `**`, and those after the last one.
+            pairs = zip(self._segments[::step], other._segments[::step], strict=False)
+            for (segment, literal), (other_segment, other_literal) in pairs:
+                if GLOBSTAR in (segment, other_segment):
+                    break
+                if STAR not in (segment, other_segment) and literal != other_literal:
+                    return False
+        return True
+
+    @property
+    def _has_globstar(self) -> bool:
+        return (GLOBSTAR, GLOBSTAR) in self._segments
+
+
+def count_overlap(patterns: Iterable[Pattern]) -> int:
+    """Return an upper bound on the number of patterns that match one path.
+
+    The prefix of each pattern that matches a path is an ancestor of that path, or the path itself.
+    """
+    counts = Counter(pattern.prefix for pattern in patterns)
+    return max((sum(counts[ancestor] for ancestor in _ancestors(prefix)) for prefix in counts), default=0)
+
+
+def _ancestors(prefix: str) -> list[str]:
+    return candidate_prefixes(prefix) if prefix else [""]
 
 
 def validate(pattern: str) -> None:

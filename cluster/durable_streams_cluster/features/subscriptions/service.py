@@ -28,7 +28,12 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.features.subscriptions import leases, model
 from durable_streams_cluster.features.subscriptions.catalog import StreamCatalog
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError, errors_as_unknown_outcome
-from durable_streams_cluster.features.subscriptions.index import LOG_PREFIX, IndexedSubscription, SubscriptionIndex
+from durable_streams_cluster.features.subscriptions.index import (
+    LOG_PREFIX,
+    IndexedSubscription,
+    SubscriptionIndex,
+    count_path_bytes,
+)
 from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease
 from durable_streams_cluster.features.subscriptions.model import (
     NEVER_ACKED,
@@ -42,7 +47,7 @@ from durable_streams_cluster.features.subscriptions.model import (
     encode,
 )
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
-from durable_streams_cluster.features.subscriptions.quota import SubscriptionQuota
+from durable_streams_cluster.features.subscriptions.quota import Addition, SubscriptionQuota
 from durable_streams_cluster.features.subscriptions.watch_client import WatchClient
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage.stream_reader import BlockMissing
@@ -63,6 +68,8 @@ DESCRIBE_BATCH = 1_000
 """Number of explicit links that a listing looks up at once."""
 MAX_RETRIES_PER_RECORD = 100
 """Maximum number of backoffs that one record ends."""
+QUOTA_EXEMPT_ERROR_BYTES = 256
+"""Size up to which an owner that has used up its quota can still record the error of a failing message."""
 MAX_ATTEMPTS = 50
 """Maximum number of compare-and-append attempts for one operation."""
 
@@ -134,10 +141,9 @@ class SubscriptionService:
 
     # ---------------------------------------------------------------------------------------------------- lifecycle
 
-    async def create(
-        self, name: str, spec: CanonicalSpec, base_url: str, owner: str | None, credential: CredentialRef
-    ) -> bool:
+    async def create(self, name: str, definition: Definition, owner: str | None, *, is_admin: bool) -> bool:
         """Create a subscription, unless it exists with the same spec. Return whether it is new (PROTOCOL 6.2)."""
+        spec = definition.spec
         for _ in range(MAX_ATTEMPTS):
             subscription = await self.find(name)
             existing = subscription.definition if subscription is not None else None
@@ -150,11 +156,16 @@ class SubscriptionService:
                     "delete it or use another name"
                 )
                 raise SubscriptionError("SUBSCRIPTION_ALREADY_EXISTS", message)
-            definition = Definition(spec, self._clock.wall_ms(), base_url, credential)
             # Read the offset before the next await. A later value could lie after the records of a concurrent create,
             # and this snapshot would then overwrite that subscription.
             offset = subscription.offset if subscription is not None else None
-            async with self._quota.reserve(owner, subscriptions=int(subscription is None), links=len(spec.streams)):
+            addition = Addition(
+                subscriptions=int(subscription is None),
+                links=len(spec.streams),
+                path_bytes=2 * count_path_bytes(spec.streams),
+                pattern=None if is_admin else spec.pattern,
+            )
+            async with self._quota.reserve(owner, addition):
                 if await self._write_snapshot(LOG_PREFIX + name, offset, definition, owner):
                     await self.index.catch_up(name)
                     return True
@@ -202,7 +213,8 @@ class SubscriptionService:
         if spec.pattern is not None:
             async with aclosing(self._catalog.scan(spec.pattern, owner)) as matches:
                 async for path, stream in matches:
-                    if path not in links:
+                    # A stream without data of its own needs no cursor.
+                    if path not in links and stream.tail > stream.fork_position:
                         links[path] = _link_at_tail(stream, explicit=False)
         return links
 
@@ -241,7 +253,7 @@ class SubscriptionService:
                 raise SubscriptionError("INVALID_REQUEST", message)
             return Change(links=links) if links else None, None
 
-        async with self._quota.reserve(owner, links=len(paths)):
+        async with self._quota.reserve(owner, Addition(links=len(paths), path_bytes=count_path_bytes(paths))):
             await self.update(name, decide, authorize=authorize, linearizable=True, stream_count=len(paths))
 
     async def unlink(self, name: str, paths: Sequence[str], authorize: Authorize) -> None:
@@ -278,7 +290,7 @@ class SubscriptionService:
 
         def decide(
             subscription: IndexedSubscription,
-        ) -> tuple[Change | None, tuple[SubscriptionLease, list[StreamProgress], int]]:
+        ) -> tuple[Change | None, tuple[SubscriptionLease, list[StreamProgress], int] | SubscriptionError]:
             spec = subscription.checked_definition.spec
             if spec.type != "pull-wake":
                 raise SubscriptionError(
@@ -293,13 +305,20 @@ class SubscriptionService:
             except SubscriptionError as error:
                 if error.code == "NO_PENDING_WORK" and not is_complete and self.watches.is_watching(subscription):
                     raise Unavailable("found no pending work, but not every shard has reported its streams") from None
-                raise
+                wake = subscription.lease.wake
+                if wake is None or wake.holder is not None:
+                    raise
+                # The worker has used up this wake's event. New work needs a new wake, or it waits for a redelivery.
+                return Change(lease=leases.end_wake(subscription.lease, leases.ENDED_WITHOUT_WORK)), error
             change = Change(lease=lease) if lease != subscription.lease else None
             return change, (lease, self.pending_streams(subscription), ttl_ms)
 
         # Use a linearizable read, so that the pending work includes every append that completed before this claim.
         stream_count = self.count_work(self.index.by_name.get(name))
-        return await self.update(name, decide, authorize=authorize, linearizable=True, stream_count=stream_count)
+        result = await self.update(name, decide, authorize=authorize, linearizable=True, stream_count=stream_count)
+        if isinstance(result, SubscriptionError):
+            raise result
+        return result
 
     async def ack(
         self,
@@ -572,9 +591,7 @@ class SubscriptionService:
                     if was_linearizable:
                         return result
                     continue
-                is_growth = any(
-                    link is not None and path not in subscription.links for path, link in change.links.items()
-                )
+                is_growth = any(self._is_growth(subscription, path, link) for path, link in change.links.items())
                 command = _append_command(subscription.log_path, change, offset, write_id, is_growth=is_growth)
                 try:
                     outcome = await self._streams.submit(command)
@@ -588,6 +605,23 @@ class SubscriptionService:
                     await self.index.catch_up(name)
                     return result
             raise _conflict_error()
+
+    def _is_growth(self, subscription: IndexedSubscription, path: str, link: SubscriptionLink | None) -> bool:
+        """Return whether the owner's quota may reject the change of a link.
+
+        It never rejects the cursor of another owner's stream that matches the pattern. Otherwise, one tenant could
+        stop a backend's subscription by creating streams. That tenant's own quota bounds the number of such cursors.
+        """
+        if link is None:
+            return False
+        if (old := subscription.links.get(path)) is not None:
+            has_longer_error = _count_error_bytes(link) > max(_count_error_bytes(old), QUOTA_EXEMPT_ERROR_BYTES)
+            return has_longer_error and self._is_own_stream(subscription, path)
+        return link.explicit or self._is_own_stream(subscription, path)
+
+    def _is_own_stream(self, subscription: IndexedSubscription, path: str) -> bool:
+        stream = self.index.lookup(path, subscription.remote_streams)
+        return stream is not None and stream.owner in (None, subscription.owner)
 
     async def _is_written(self, subscription: IndexedSubscription, offset: Offset, write_id: str) -> bool:
         page = await self._streams.read(subscription.log_path, offset, linearizable=False)
@@ -623,8 +657,7 @@ class SubscriptionService:
 def _append_command(log_path: str, change: Change, offset: Offset, write_id: str = "", *, is_growth: bool) -> Append:
     """Return the compare-and-append of a change.
 
-    The owner's quota rejects only a change that adds links, which includes the first acknowledgement of a stream that
-    matches the pattern. Any other change replaces earlier state, which compaction then discards.
+    The owner's quota rejects only growth. Any other change replaces earlier state, which compaction then discards.
     """
     if write_id:
         change = replace(change, write_id=write_id)
@@ -642,6 +675,10 @@ def _supersedes(new: Checkpoint, old: Checkpoint) -> bool:
 
 def _count_dead_letters(link: SubscriptionLink | None) -> int:
     return link.stored.checkpoint.dead_letters if link and link.stored else 0
+
+
+def _count_error_bytes(link: SubscriptionLink) -> int:
+    return len(link.stored.checkpoint.error.encode()) if link.stored else 0
 
 
 def _is_pending(stream: StreamState | None, link: SubscriptionLink | None) -> bool:

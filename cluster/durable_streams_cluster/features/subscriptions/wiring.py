@@ -51,7 +51,7 @@ class SubscriptionComponents:
             index=index,
             catalog=StreamCatalog(group, streams, shards, index, pacer),
             watches=watches,
-            quota=SubscriptionQuota(shards, index),
+            quota=SubscriptionQuota(shards, index, pacer),
             pacer=pacer,
             clock=clock,
             rng=rng,

@@ -19,11 +19,12 @@ from durable_streams_cluster.features.subscriptions import dispatcher
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.handlers import LocalSubscriptions
 from durable_streams_cluster.features.subscriptions.wiring import http_routes
-from durable_streams_cluster.streams.commands import Append, Delete
+from durable_streams_cluster.streams.commands import Append, Create, Delete
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from tests.cluster.auth.factories import SIGNING_KEY, mint_token
 from tests.cluster.features.subscriptions.harness import (
+    JSON,
     SubscriptionNode,
     pull_spec,
     respond_accepted,
@@ -261,6 +262,38 @@ async def test_storage_quota_rejects_growth_but_not_progress() -> None:
         _, grant = await node.claim_as("ada")
         body = {**grant, "acks": [{"stream": "a/2", "offset": await node.tail("a/2")}]}
         assert (await node.send(grant["token"], "POST", "sub/ack", body))[0] == 413, "a new cursor needs storage"
+
+
+async def test_streams_of_another_owner_cannot_use_up_the_quota_for_cursors() -> None:
+    async with secure_node("stored-bytes = 1000") as node:
+        assert (await node.send("ada", "PUT", body=pull_spec()))[0] == 201
+        for number in range(5):
+            await node.streams.submit(Create(f"a/{number:0500}", JSON, None, None, False, b"1", None, owner="eve"))
+            assert (await node.ack((await node.claim_as("ada"))[1]))[0] == 200
+
+
+async def test_storage_quota_rejects_only_long_errors() -> None:
+    async with secure_node("stored-bytes = 1000") as node:
+        await node.write("a/1", 1)
+        await node.send("ada", "PUT", body=pull_spec())
+        await node.write("a/1", 2)
+        _, grant = await node.claim_as("ada")
+        for size, status in ((600, 413), (200, 200)):
+            checkpoint = {"checksum": 1, "error": "x" * size}
+            acks = [{"stream": "a/1", "offset": grant["streams"][0]["acked_offset"], "checkpoint": checkpoint}]
+            assert (await node.send(grant["token"], "POST", "sub/ack", {**grant, "acks": acks}))[0] == status
+
+
+async def test_subscription_of_a_tenant_counts_against_its_quota_but_belongs_to_its_creator() -> None:
+    async with secure_node() as node:
+        scopes = ["all:tenants/acme/"]
+        node.change_policy(limits="[tenants]\nstreams = 1", ada=scopes, eve=scopes)
+        spec = webhook_spec(pattern="tenants/acme/*")
+        assert (await node.send("root", "PUT", "backend", spec))[0] == 201
+        assert (await node.send("ada", "PUT", "one", spec))[0] == 201
+        assert (await node.send("eve", "PUT", "two", spec))[0] == 413
+        assert (await node.send("eve", "DELETE", "one"))[0] == 403
+        assert (await node.send("ada", "DELETE", "one"))[0] == 204
 
 
 async def test_subscriptions_count_against_the_stream_quota() -> None:

@@ -107,8 +107,8 @@ async def test_append_during_delivery_starts_another_wake() -> None:
         await asyncio.sleep(3)
         assert len(node.deliveries) == 1
         await asyncio.sleep(2)
-        assert [stream["path"] for stream in node.deliveries[1][2]["streams"]] == ["a/1", "a/2"]
-        assert node.deliveries[1][2]["streams"][0]["acked_offset"] == node.deliveries[0][2]["streams"][0]["tail_offset"]
+        assert [stream["path"] for stream in node.deliveries[1][2]["streams"]] == ["a/2", "a/1"]
+        assert node.deliveries[1][2]["streams"][1]["acked_offset"] == node.deliveries[0][2]["streams"][0]["tail_offset"]
 
 
 async def test_callbacks_renew_lease_of_accepted_wake() -> None:

@@ -9,7 +9,9 @@ import pytest
 from durable_streams_cluster.features.subscriptions import dispatcher, quota, service
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.patterns import Pattern
+from durable_streams_cluster.streams.commands import Create, Delete
 from tests.cluster.features.subscriptions.harness import (
+    JSON,
     SubscriptionNode,
     pull_spec,
     respond_done,
@@ -127,3 +129,84 @@ async def test_matching_streams_are_listed_only_with_the_list_scope() -> None:
         for scope, paths in (("read+subscribe:a/", ["a/known"]), ("all:a/", ["a/known", "a/unguessable"])):
             _, info = await node.request("create", body=spec, scopes=(scope,))
             assert [stream["path"] for stream in info["streams"]] == paths
+
+
+async def test_limits_the_patterns_of_an_owner_that_can_match_one_stream() -> None:
+    async with subscription_node() as node:
+        spec = webhook_spec(pattern="e/*/jobs")
+        created = await asyncio.gather(*(node.request("create", f"s{number}", spec, **EVE) for number in range(20)))
+        assert [status for status, _ in created].count(201) == quota.MAX_OVERLAPPING_PATTERNS
+        node.stop()
+        restarted = SubscriptionNode(node.world, seed=2)
+        status, response = await restarted.request("create", "wide", webhook_spec(pattern="e/*/**"), **EVE)
+        assert (status, response["error"]["code"]) == (409, "TOO_MANY_SUBSCRIPTIONS")
+        assert (await restarted.request("create", "other", webhook_spec(pattern="e/*/mail"), **EVE))[0] == 201
+        assert (await restarted.request("create", "one", webhook_spec(pattern="e/1/jobs"), **EVE))[0] == 201
+        assert (await restarted.request("create", "admin", spec, scopes=("all:e/", "admin"), owner="eve"))[0] == 201
+        restarted.stop()
+
+
+async def test_partitions_do_not_count_as_overlapping() -> None:
+    async with subscription_node() as node:
+        for number, pattern in enumerate([*(f"e/{number}/*" for number in range(30)), "e/*/*"]):
+            assert (await node.request("create", f"s{number}", webhook_spec(pattern=pattern), **EVE))[0] == 201
+
+
+async def test_limits_the_bytes_of_explicit_paths_even_after_unlinking(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quota, "MAX_EXPLICIT_PATH_BYTES_PER_OWNER", 2500)
+    async with subscription_node() as node:
+        body = {"streams": [f"e/{1:0998}"]}
+        spec = webhook_spec(pattern=None, **body)
+        assert (await node.request("create", body=spec, **EVE))[0] == 201
+        assert (await node.request("link", body={"streams": [f"e/{2:0998}"]}, **EVE))[0] == 400
+        assert (await node.request("unlink", body=body, **EVE))[0] == 204
+        assert (await node.request("create", "second", spec, **EVE))[0] == 400
+        await node.request("delete", **EVE)
+        assert (await node.request("create", "second", spec, **EVE))[0] == 201
+
+
+async def test_restart_keeps_one_copy_of_a_pending_path_and_no_needless_cursor() -> None:
+    async with subscription_node() as node:
+        await node.write("wake")
+        await node.write("a/empty")
+        for name in ("sub", "other"):
+            await node.request("create", name, pull_spec())
+        await node.write("a/deleted", 1)
+        await node.ack(await node.claim())
+        await node.streams.submit(Delete("a/deleted"))
+        await node.write("a/pending", 1)
+        node.stop()
+        restarted = SubscriptionNode(node.world, seed=2)
+        await restarted.index.catch_up_all()
+        (first,), (second,) = (subscription.pending for subscription in restarted.index.by_name.values())
+        assert first is second
+        assert not restarted.index.by_name["sub"].links
+        restarted.stop()
+
+
+async def test_new_work_gets_an_event_after_a_claim_found_none() -> None:
+    async with subscription_node() as node:
+        await node.write("wake")
+        await node.request("create", body=pull_spec(lease_ttl_ms=600_000))
+        await node.write("a/eve", 1)
+        await asyncio.sleep(1)
+        await node.streams.submit(Delete("a/eve"))
+        assert (await node.request("claim", body={"worker": "w"}))[1]["error"]["code"] == "NO_PENDING_WORK"
+        await node.write("a/bob", 1)
+        await asyncio.sleep(1)
+        assert [event["stream"] for event in await node.wake_events()] == ["a/eve", "a/bob"]
+
+
+async def test_wakes_rotate_among_owners_and_their_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "MAX_STREAMS_PER_WAKE", 2)
+    async with subscription_node() as node:
+        await node.write("wake")
+        await node.request("create", body=pull_spec())
+        for name in ("eve1", "eve2", "eve3", "bob1"):
+            await node.streams.submit(Create(f"a/{name}", JSON, None, None, False, b"1", None, owner=name[:3]))
+        for expected in ("a/eve1", "a/eve2", "a/eve3", "a/eve1"):
+            grant = await node.claim()
+            assert [stream["path"] for stream in grant["streams"]] == [expected, "a/bob1"]
+            for stream in grant["streams"]:
+                await node.write(stream["path"], 2)
+            await node.ack(grant)

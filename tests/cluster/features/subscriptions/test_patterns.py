@@ -1,13 +1,14 @@
 """Tests of pattern matching against a reference implementation with regular expressions."""
 
 import re
+from itertools import product
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_cluster.features.subscriptions import patterns
-from durable_streams_cluster.features.subscriptions.patterns import Pattern
+from durable_streams_cluster.features.subscriptions.patterns import Pattern, count_overlap
 
 SEGMENTS = st.sampled_from(["a", "b", "*", "**", "%2A"])
 PATTERNS = st.lists(SEGMENTS, min_size=1, max_size=5).map("/".join)
@@ -72,3 +73,14 @@ def test_rejects_invalid_pattern(pattern: str, message: str) -> None:
 
 def test_accepts_valid_pattern() -> None:
     patterns.validate("a/*/**/%2A")
+
+
+def test_overlap_is_never_underestimated() -> None:
+    def combine(segments: list[str]) -> list[str]:
+        return ["/".join(parts) for length in (1, 2, 3) for parts in product(segments, repeat=length)]
+
+    patterns = [Pattern(text) for text in combine(["a", "b", "*", "**"])]
+    for path in combine(["a", "b"]):
+        matching = [pattern for pattern in patterns if pattern.matches(path)]
+        assert all(first.may_overlap(second) for first, second in product(matching, repeat=2))
+        assert count_overlap(matching) == len(matching)
