@@ -11,7 +11,7 @@ import sys
 import uvicorn
 from fastapi import FastAPI, Request, Response
 
-from durable_streams_client import Client
+from durable_streams_client import Client, WorkItem
 from durable_streams_client.subscriptions.webhooks import WebhookReceiver, WebhookVerificationError
 
 app = FastAPI()
@@ -26,15 +26,12 @@ async def handle_webhook(request: Request) -> Response:
         wake = await receiver.verify(request.headers, await request.body())
     except WebhookVerificationError:
         return Response(status_code=401)
-    claim, offsets = wake.claim(client), dict[str, str]()
-    for chat in claim.streams:
-        offset = chat.offset
-        while offset < chat.tail:
-            page = await client.stream(chat.path).read(offset)
-            for question in page.json():
-                await client.stream(chat.path.replace("/questions", "/answers")).append(question["text"].upper())
-            offset = offsets[chat.path] = page.next_offset
-    await claim.ack(offsets, done=True)
+
+    async def answer(work: WorkItem) -> None:
+        (question,) = work.json()
+        await client.stream(work.path.replace("/questions", "/answers")).append(question["text"].upper())
+
+    await wake.run(client, answer)
     return Response(status_code=204)
 
 

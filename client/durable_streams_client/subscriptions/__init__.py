@@ -3,10 +3,11 @@
 - ``subscription``: ``Subscription``, the handle.
 - ``claim``: ``Claim``, a lease on pending work.
 - ``worker``: ``Worker``, which claims work and passes it to the application.
+- ``scheduler``: gives the streams of a claim their turns.
 - ``lease_keeper``: sends a worker's heartbeats and acknowledgements.
 - ``attempts``: ``RetryPolicy`` and ``WorkItem``; counts the attempts to process a message.
 - ``dead_letters``: writes and replays dead-letter streams.
-- ``webhooks``: verifies webhook requests. It needs the ``[webhooks]`` extra.
+- ``webhooks``: verifies and processes webhook requests. It needs the ``[webhooks]`` extra.
 
 Depends on ``streams`` and lower layers.
 """

@@ -4,6 +4,7 @@ The worker stores a checkpoint before each attempt, which also acknowledges the 
 the process, the next worker finds the attempt still running, and counts it as a failure.
 """
 
+import asyncio
 import logging
 import math
 import zlib
@@ -20,6 +21,8 @@ from durable_streams_client.types import Checkpoint, Page, StreamAck
 MAX_DELAY_S = 600.0
 MAX_CAUSE_CHARS = 200
 """The length at which an exception's text is cut off."""
+MAX_INLINE_SPLIT_BYTES = 256 * 1024
+"""A larger append is split into messages in a thread, because it can hold millions of them."""
 WORKER_LOST = "WorkerLost: the worker crashed, hung or was disconnected during the attempt"
 _UNWRITABLE = "; cannot write the dead-letter stream (fix this, or skip the message): "
 
@@ -95,9 +98,19 @@ class StreamAttempts:
         """The next message's failures if a worker was lost during its last attempt, and otherwise 0."""
         return self._checkpoint.failures if self._checkpoint.error == WORKER_LOST else 0
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the lease's cursor in the stream is the one that this object has reached."""
+        pending = self._lease.remaining.get(self.path)
+        return pending is not None and (pending.offset, pending.checkpoint) == (self._offset, self._checkpoint)
+
+    def drop_append(self) -> None:
+        """Free the current append. The next attempt reads it again."""
+        self._page = None
+
     async def start(self) -> WorkItem | None:
-        """Start an attempt on the next message. Return None if the stream has no more work under this lease."""
-        while self.path in self._lease.remaining and (page := self._page or await self._read_append()):
+        """Start an attempt on the next message. Return None if there is none, or if it needs no attempt."""
+        if self.path in self._lease.remaining and (page := self._page or await self._read_append()):
             index, failures, ref = self._checkpoint.processed, self._checkpoint.failures, self._lease.ref
             message = replace(page, bodies=page.bodies[index : index + 1])
             work = WorkItem(ref.subscription, self.path, message, ref.generation, index, failures + 1)
@@ -137,7 +150,11 @@ class StreamAttempts:
         checksum = zlib.crc32(page.next_offset.encode() + page.data) >> 1 or 1
         if checksum != self._checkpoint.checksum:
             self._checkpoint = Checkpoint(checksum, dead_letters=self._checkpoint.dead_letters)
-        self._page = replace(page, bodies=dead_letters.split_append(page))
+        if sum(map(len, page.bodies)) > MAX_INLINE_SPLIT_BYTES:
+            messages = await asyncio.to_thread(dead_letters.split_append, page)
+        else:
+            messages = dead_letters.split_append(page)
+        self._page = replace(page, bodies=messages)
         return self._page
 
     async def _store_start(self) -> bool:

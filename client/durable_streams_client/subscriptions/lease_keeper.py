@@ -3,9 +3,12 @@
 import asyncio
 import contextlib
 import logging
+from collections.abc import Iterable
 from dataclasses import replace
 
 from durable_streams_client.errors import (
+    BadRequestError,
+    ClaimedError,
     DataLossError,
     DurableStreamError,
     OutcomeUnknownError,
@@ -44,18 +47,61 @@ class SubscriptionLeaseKeeper:
         """Start the heartbeats. ``unsent`` holds the unconfirmed acknowledgements by path, and outlives the lease."""
         self._session = session
         self.ref, self._lease_s = grant.lease, grant.lease_s
-        self._claimed = {stream.path: stream for stream in grant.streams}
-        self.remaining = dict(self._claimed)
+        self._claimed: set[str] = set()
+        self.remaining: dict[str, PendingStream] = {}
         self._unsent = unsent
-        for path, stream in self._claimed.items():
-            if (ack := unsent.pop(path, None)) and _rank(ack) >= _rank(stream):
-                self.record(ack)
+        self._add_streams(grant.streams)
         self._renewed_s = loop_time()
         self.retry_at_s: dict[tuple[str, str, Offset], float] = {}
         self._are_offsets_postponed = self.is_stalled = False
         self._ack_lock = asyncio.Lock()
         self.lost = asyncio.Event()
         self._heartbeats = asyncio.create_task(self._send_heartbeats())
+
+    def _add_streams(self, streams: Iterable[PendingStream]) -> None:
+        for stream in streams:
+            self._claimed.add(stream.path)
+            self.remaining[stream.path] = stream
+            if (ack := self._unsent.pop(stream.path, None)) and _rank(ack) >= _rank(stream):
+                self.record(ack)
+
+    async def refresh(self, worker: str, idempotency_key: str, busy: set[str]) -> bool:
+        """Repeat the claim, which returns the same lease with the work that is pending now.
+
+        Args:
+            worker: The worker's name.
+            idempotency_key: The key of the request that acquired the lease.
+            busy: The paths of the streams that are being processed. Their cursors are left alone.
+
+        Returns:
+            Whether the other entries of ``remaining`` were replaced. They are then in the order of the new grant.
+
+        Raises:
+            ClaimedError: The server does not repeat claims, or another worker holds the lease.
+            WorkLostError: The lease has expired.
+        """
+        for path in (self._unsent.keys() & self._claimed) - busy:
+            await self.flush(path)
+        if self._are_offsets_postponed:
+            return False
+        timeout_s = min(ACK_TIMEOUT_S, self._session.timeout())
+        try:
+            grant = await self._session.transport.subscriptions.claim(
+                self.ref.subscription, worker, idempotency_key, timeout_s
+            )
+        except ClaimedError:
+            raise
+        except DurableStreamError:  # The work at hand continues. The heartbeats detect a lost lease.
+            return False
+        if (grant.lease.generation, grant.lease.wake_id) != (self.ref.generation, self.ref.wake_id):
+            self.lost.set()
+            raise WorkLostError("the worker's lease has expired")
+        self.ref = grant.lease  # Its token expires later.
+        self.retry_at_s = {key: at_s for key, at_s in self.retry_at_s.items() if at_s > loop_time()}
+        self._claimed &= busy
+        self.remaining = {path: stream for path, stream in self.remaining.items() if path in busy}
+        self._add_streams(stream for stream in grant.streams if stream.path not in busy)
+        return True
 
     def record(self, ack: StreamAck) -> None:
         """Move a stream's cursor. The next ``flush`` or ``finish`` stores it."""
@@ -70,9 +116,9 @@ class SubscriptionLeaseKeeper:
         """Return a stream's next append. If there is none, remove the stream from ``remaining``."""
         try:
             page = await self._read_retained(path)
-        except StreamNotFoundError:
+        except (StreamNotFoundError, RetentionGoneError):  # The next claim has the new offset, if work remains.
             page = None
-        except (DataLossError, UnavailableError) as error:
+        except (BadRequestError, DataLossError, UnavailableError) as error:
             if isinstance(error, UnavailableError) and not await self._is_shard_available(path):
                 self._postpone_shard_of(path, error)
             else:
@@ -128,7 +174,12 @@ class SubscriptionLeaseKeeper:
 
     async def finish(self) -> bool:
         """Store the cursors and end the lease. Return whether work is still pending."""
-        return await self._store_cursors(done=True)
+        has_pending = await self._store_cursors(done=True)
+        # Other servers store no checkpoint. Keep the position within an append, so that the next claim continues there.
+        for path, stream in self.remaining.items():
+            if stream.checkpoint.processed:
+                self._unsent.setdefault(path, StreamAck(path, stream.offset, stream.checkpoint))
+        return has_pending
 
     def abandon(self) -> None:
         """End the lease in the background, because the caller is stuck."""

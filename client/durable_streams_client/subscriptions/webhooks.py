@@ -7,13 +7,14 @@
     @app.post("/hooks")
     async def hook(request: Request) -> dict[str, bool]:
         wake = await receiver.verify(request.headers, await request.body())
-        ...
-        return {"done": True}
+        await wake.run(client, handle)
+        return {}
 
 Requires the ``[webhooks]`` extra.
 """
 
 import asyncio
+import contextlib
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -25,7 +26,10 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from durable_streams_client.errors import DurableStreamError, WebhookVerificationError
+from durable_streams_client.subscriptions.attempts import RetryPolicy
 from durable_streams_client.subscriptions.claim import Claim
+from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
+from durable_streams_client.subscriptions.scheduler import Handler, StreamScheduler
 from durable_streams_client.transport.http.subscriptions import decode_base64url, decode_grant, decode_jwks
 from durable_streams_client.transport.session import HasSession
 
@@ -44,6 +48,10 @@ MIN_REFRESH_INTERVAL_S = 5.0
 
 def _now_s() -> float:
     return datetime.now(UTC).timestamp()
+
+
+async def _stop(scheduler: StreamScheduler, _busy: set[str]) -> None:
+    scheduler.stop()
 
 
 class Wake:
@@ -71,6 +79,45 @@ class Wake:
         return Claim(
             client.session, decode_grant(self.subscription, self._payload, self._payload["callback_token"], lease_s)
         )
+
+    async def run(
+        self,
+        client: HasSession,
+        handler: Handler,
+        *,
+        concurrency: int = 10,
+        retry: RetryPolicy | None = None,
+        lease_s: float = DEFAULT_LEASE_S,
+    ) -> None:
+        """Call a handler for the wake's messages like ``Worker.run``, acknowledge them, and end the lease.
+
+        A message that fails is retried in a later wake, and finally dead-lettered. Neither it nor a stream that was
+        trimmed or deleted fails the request. After half a second, the remaining work is left to the next wake, which
+        also includes the streams that have received data since. Do not respond with ``{"done": true}``.
+
+        Args:
+            client: An asyncio client of the cluster.
+            handler: An async function that processes one item. The item counts as processed when it returns.
+            concurrency: The maximum number of streams to process concurrently.
+            retry: The rules for a failing message. Defaults to ``RetryPolicy()``.
+            lease_s: The subscription's lease duration, in seconds.
+
+        Raises:
+            DurableStreamError: The lease was lost, or a request failed. Respond with 503. The cluster sends the
+                unacknowledged work again.
+        """
+        grant = decode_grant(self.subscription, self._payload, self._payload["callback_token"], lease_s)
+        lease = SubscriptionLeaseKeeper(client.session, grant, {})
+        try:
+            await StreamScheduler(client.session, lease, retry or RetryPolicy(), _stop).run(handler, concurrency)
+        except BaseException:
+            with contextlib.suppress(DurableStreamError):  # The lease then expires.
+                await lease.finish()
+            raise
+        else:
+            await lease.finish()
+        finally:
+            lease.stop_heartbeats()
 
     @property
     def streams(self) -> tuple[str, ...]:

@@ -5,11 +5,12 @@ import contextlib
 import logging
 import os
 import socket
-from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections import OrderedDict
+from collections.abc import AsyncIterator
+from functools import partial
 from random import SystemRandom
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 from uuid import uuid4
 
 from durable_streams_client._internal.retry import Backoff
@@ -30,6 +31,7 @@ from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import RetryPolicy, StreamAttempts, WorkItem
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
+from durable_streams_client.subscriptions.scheduler import TURN_S, Handler, StreamScheduler
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
 from durable_streams_client.types import NOW, Offset, Page, StreamAck, SubscriptionLeaseGrant
@@ -38,11 +40,10 @@ WAKE_LATENCY_S = 1.0
 """The time that a worker with ``idle_s`` allows for the wake event that follows a backoff."""
 POLL_INTERVAL_S = 30.0
 """The interval at which an idle worker checks for work without a wake event."""
+EVENT_WAIT_S = 0.005
+"""The time for which a busy worker waits for the wake events that have already arrived."""
 
 log = logging.getLogger(__name__)
-
-
-Handler = Callable[[WorkItem], Awaitable[object]]
 
 
 class Worker:
@@ -87,11 +88,11 @@ class Worker:
         """Subscriptions that may have work, each with the idempotency key of its next claim."""
         self._unsent: dict[str, dict[str, StreamAck]] = {}
         """By subscription and path, the acknowledgements that the server has not confirmed."""
-        self._lease: SubscriptionLeaseKeeper | None = None
-        self._streams: deque[StreamAttempts] = deque()
-        """The lease's streams. Those whose message may have killed a worker are last."""
-        self._deadline: asyncio.TimerHandle | None = None
-        """The timeout of the item that the caller is processing, which belongs to the first of ``_streams``."""
+        self._collect_at_s = 0.0
+        self._scheduler: StreamScheduler | None = None
+        """The scheduler of the claim in progress."""
+        self._attempt: tuple[StreamAttempts, asyncio.TimerHandle] | None = None
+        """The stream and the timeout of the item that the caller is processing."""
         self._backoff = Backoff(SystemRandom().random)
         self._entered = self._is_new_loop = False
 
@@ -107,23 +108,16 @@ class Worker:
             stream.succeed()
         while True:
             async with self._retrying():
-                lease = self._lease or await self._acquire()
-                if lease is None:
+                scheduler = self._scheduler or await self._acquire()
+                if scheduler is None:
                     break
-                work = await self._next_work(lease)
-                if work is not None:
+                if (started := await scheduler.start_next()) is not None:
+                    stream, work = started
+                    loop = asyncio.get_running_loop()
+                    self._attempt = stream, loop.call_later(self._retry.timeout_s, self._time_out, scheduler.lease)
                     return work
+                await self._finish(scheduler.lease)
         raise StopAsyncIteration
-
-    async def _next_work(self, lease: SubscriptionLeaseKeeper) -> WorkItem | None:
-        """Return the next item, or end the lease if there is none."""
-        while self._streams:
-            if work := await self._streams[0].start():
-                self._deadline = asyncio.get_running_loop().call_later(self._retry.timeout_s, self._time_out, lease)
-                return work
-            self._streams.popleft()
-        await self._finish(lease)
-        return None
 
     def fail(self, error: Exception) -> None:
         """Report that the current item of the iteration has failed, so that it is retried or dead-lettered.
@@ -136,11 +130,12 @@ class Worker:
 
     def _end_attempt(self) -> StreamAttempts | None:
         """Stop the timeout of the caller's item, and return its stream. Return None if there is no item."""
-        if self._deadline is None:
+        if self._attempt is None:
             return None
-        self._deadline.cancel()
-        self._deadline = None
-        return self._streams[0]
+        stream, deadline = self._attempt
+        deadline.cancel()
+        self._attempt = None
+        return stream
 
     def _time_out(self, lease: SubscriptionLeaseKeeper) -> None:
         self.fail(TimeoutError(f"the attempt exceeded RetryPolicy.timeout_s ({self._retry.timeout_s})"))
@@ -148,6 +143,8 @@ class Worker:
 
     async def run(self, handler: Handler, *, concurrency: int = 10) -> None:
         """Call a handler for each work item, in order within each stream and concurrently across streams.
+
+        Streams take turns, so that the backlog of one does not delay the others.
 
         Returns after ``idle_s`` seconds without work. An exception from the handler is logged and counts as a failed
         attempt. A handler call is cancelled if it exceeds the policy's ``timeout_s``, or if the lease is lost.
@@ -164,76 +161,43 @@ class Worker:
         """
         while True:
             async with self._retrying():
-                lease = self._lease or await self._acquire()
-                if lease is None:
+                scheduler = self._scheduler or await self._acquire()
+                if scheduler is None:
                     return
-                # A crash counts against every message in flight. Repeat those one at a time to find the culprit.
-                await self._process_all(lease, [s for s in self._streams if not s.suspicion], handler, concurrency)
-                for stream in self._streams:
-                    if stream.suspicion:
-                        await self._process_all(lease, [stream], handler, 1)
-                await self._finish(lease)
+                await scheduler.run(handler, concurrency)
+                await self._finish(scheduler.lease)
 
-    async def _call_handler(
-        self, lease: SubscriptionLeaseKeeper, stream: StreamAttempts, handler: Handler, work: WorkItem
-    ) -> None:
-        task = asyncio.current_task()
-        assert task is not None
+    async def _review(self, idempotency_key: str, scheduler: StreamScheduler, busy: set[str]) -> None:
+        """Admit the work that has arrived during a claim, or end the claim if another subscription has some."""
+        name = scheduler.lease.ref.subscription
+        await self._collect_events()
+        if any(candidate != name for candidate in self._candidates):
+            scheduler.stop()
+            return
         try:
-            async with asyncio.timeout(self._retry.timeout_s):
-                await handler(work)
-        except (Exception, asyncio.CancelledError) as error:
-            if not task.cancelling():
-                stream.fail(error)
-            elif not (lease.is_stalled and lease.lost.is_set()):  # Blocking the event loop counts like a crash.
-                stream.cancel()
-        else:
-            stream.succeed()
-        if task.cancelling():
-            raise asyncio.CancelledError
-
-    async def _process_all(
-        self, lease: SubscriptionLeaseKeeper, streams: list[StreamAttempts], handler: Handler, concurrency: int
-    ) -> None:
-        permits = asyncio.Semaphore(concurrency)
-
-        async def process(stream: StreamAttempts) -> None:
-            async with permits:
-                is_suspect = stream.suspicion > 0
-                while work := await stream.start():
-                    await self._call_handler(lease, stream, handler, work)
-                    if is_suspect:
-                        break  # The next claim processes the rest concurrently.
-            await lease.flush(stream.path)
-
-        processing = [asyncio.ensure_future(process(stream)) for stream in streams]
-        lost: asyncio.Future[Any] = asyncio.ensure_future(lease.lost.wait())
-        all_done: asyncio.Future[Any] = asyncio.gather(*processing)
-        try:
-            await asyncio.wait([all_done, lost], return_when=asyncio.FIRST_COMPLETED)
-            if not all_done.done():
-                raise WorkLostError("the worker's lease has expired")
-            all_done.result()
-        finally:
-            tasks = [*processing, lost]
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
-            if all_done.done() and not all_done.cancelled():
-                all_done.exception()
+            if await scheduler.lease.refresh(self.name, idempotency_key, busy):
+                scheduler.reload(busy)
+        except ClaimedError:  # Other servers hand out new work only with a new lease.
+            scheduler.stop()
+        except WorkLostError:
+            self._candidates[name] = idempotency_key  # The repeated claim may have acquired a new lease.
+            raise
 
     async def _finish(self, lease: SubscriptionLeaseKeeper) -> None:
-        if await lease.finish():
-            self._add_candidate(lease.ref.subscription)
+        has_pending = await lease.finish()
         self._drop_lease()
+        if has_pending:
+            try:
+                await self._collect_events()  # The other subscriptions go first.
+            finally:
+                self._add_candidate(lease.ref.subscription)
 
     def _drop_lease(self) -> None:
-        if self._lease is not None:
-            self._lease.stop_heartbeats()
+        if self._scheduler is not None:
+            self._scheduler.lease.stop_heartbeats()
             recent = {key: at_s for key, at_s in self._retry_at_s.items() if at_s + WAKE_LATENCY_S > loop_time()}
-            self._retry_at_s = recent | self._lease.retry_at_s
-        self._lease = None
-        self._streams.clear()
+            self._retry_at_s = recent | self._scheduler.lease.retry_at_s
+        self._scheduler = None
 
     @contextlib.asynccontextmanager
     async def _retrying(self) -> AsyncIterator[None]:
@@ -241,7 +205,7 @@ class Worker:
         try:
             yield
         except (WorkLostError, SubscriptionNotFoundError) as error:
-            if self._lease is None:
+            if self._scheduler is None:
                 raise
             log.warning("worker lost its lease: %s", error, extra={"fields": {"worker": self.name}})
             self._drop_lease()
@@ -257,7 +221,7 @@ class Worker:
 
     # ---------------------------------------------------------------------------------------------------- finding work
 
-    async def _acquire(self) -> SubscriptionLeaseKeeper | None:
+    async def _acquire(self) -> StreamScheduler | None:
         """Wait for work and claim it. Return None after ``idle_s`` without any."""
         if not self._entered:
             raise RuntimeError("use `async with ... as worker`, which releases unfinished work on exit")
@@ -268,15 +232,14 @@ class Worker:
             while self._candidates:
                 name, idempotency_key = next(iter(self._candidates.items()))
                 if (grant := await self._claim(name, idempotency_key)) is not None:
-                    self._lease = SubscriptionLeaseKeeper(self._session, grant, self._unsent.setdefault(name, {}))
-                    paths = list(self._lease.remaining)
-                    streams = (StreamAttempts(self._session, self._lease, path, self._retry) for path in paths)
-                    self._streams = deque(sorted(streams, key=lambda stream: stream.suspicion))
+                    lease = SubscriptionLeaseKeeper(self._session, grant, self._unsent.setdefault(name, {}))
+                    review = partial(self._review, idempotency_key)
+                    self._scheduler = StreamScheduler(self._session, lease, self._retry, review)
                     # Other servers store no checkpoint, and hand out a failed message again at once.
                     fresh = (stream for stream in grant.streams if not stream.checkpoint.checksum)
                     if any((name, stream.path, stream.offset) in self._retry_at_s for stream in fresh):
                         await asyncio.sleep(self._retry.delay_s)
-                    return self._lease
+                    return self._scheduler
             wait_s = (
                 POLL_INTERVAL_S
                 if self._idle_s is None
@@ -320,6 +283,15 @@ class Worker:
         await self._poll()
         return stream.consume(tail)
 
+    async def _collect_events(self) -> None:
+        """Take note of the other subscriptions that have work, at most once per turn."""
+        if self._subscription or loop_time() < self._collect_at_s:
+            return
+        self._collect_at_s = loop_time() + TURN_S
+        while self._events is not None and loop_time() < self._collect_at_s:
+            if not await self._wait_for_event(self._events, EVENT_WAIT_S):
+                return
+
     async def _wait_for_event(self, events: Consumer, timeout_s: float) -> bool:
         """Add the subscriptions of the next wake events to the candidates. Return False on timeout."""
         if self._next_event is None:
@@ -361,7 +333,8 @@ class Worker:
         """
         if stream := self._end_attempt():
             stream.cancel()
-        lease, self._entered = self._lease, False
+        scheduler = self._scheduler
+        self._entered = False
         self._drop_lease()
         if self._next_event is not None:
             self._next_event.cancel()
@@ -370,9 +343,9 @@ class Worker:
         if self._events is not None:
             await self._events.aclose()
             self._events = None
-        if lease is not None:
+        if scheduler is not None:
             with contextlib.suppress(WorkLostError, SubscriptionNotFoundError):
-                await lease.finish()
+                await scheduler.lease.finish()
 
     async def __aenter__(self) -> Self:
         self._entered = True

@@ -293,8 +293,8 @@ async def test_lost_lease_yields_no_more_items(target: str) -> None:
                 if len(generations) == 1:
                     time.sleep(1.5)  # noqa: ASYNC251 - Block the loop on purpose, so that heartbeats stop.
                     bob = await subscription.claim("Bob")
-                    assert worker._lease is not None
-                    await worker._lease.lost.wait()
+                    assert worker._scheduler is not None
+                    await worker._scheduler.lease.lost.wait()
         assert generations[0] < bob.generation < generations[1]
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from durable_streams_client import RetryPolicy, Worker, WorkItem
 from durable_streams_client.errors import ClaimedError, NoWorkError, UnavailableError, WorkLostError
-from durable_streams_client.subscriptions.worker import Handler
+from durable_streams_client.subscriptions.scheduler import Handler
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.types import (
     NOW,
