@@ -87,6 +87,8 @@ class Limit(Enum):
     UNAUTHENTICATED_READS = (_UNAUTHENTICATED, "live reads without credentials", "500")
 
     PROXY_REQUESTS = (_OTHER, "upstream requests in flight", "1,000 (`proxy.max-requests`)")
+    OVERLAPPING_PATTERNS = (_OTHER, "subscription patterns of one owner that can match the same stream", "16")
+    LINKED_PATH_BYTES = (_OTHER, "bytes of paths that one owner's subscriptions link explicitly", "8 MiB")
     REVOKED_SUBJECTS = (_OTHER, "revoked subjects", "100,000")
     BACKUPS = (_OTHER, "backups in progress", "1")
     READ_ATTEMPTS = (_OTHER, "attempts to read a stream that is being trimmed", "A few for each read")

@@ -18,6 +18,7 @@ import msgspec
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.features.subscriptions.errors import SubscriptionError
 from durable_streams_cluster.features.subscriptions.index import IndexedSubscription, SubscriptionIndex
 from durable_streams_cluster.features.subscriptions.pacer import Pacer
@@ -69,25 +70,33 @@ USAGE = Method("subscriptions.usage", _GetUsage, _Usage)
 class SubscriptionQuota:
     """Admission of new subscriptions and explicit links."""
 
-    def __init__(self, shards: ShardCalls, index: SubscriptionIndex, pacer: Pacer) -> None:
+    def __init__(self, shards: ShardCalls, index: SubscriptionIndex, pacer: Pacer, registry: LimitRegistry) -> None:
         self._shards = shards
         self._index = index
         self._pacer = pacer
         self._in_flight: dict[str | None, list[Addition]] = {}
         """The additions that this node is writing, by owner. They count against the limits."""
+        self._registry = registry
+        registry.declare(Limit.OVERLAPPING_PATTERNS, MAX_OVERLAPPING_PATTERNS)  # Only a new pattern has an overlap.
+        registry.register(Limit.LINKED_PATH_BYTES, self._measure_path_bytes)
         shards.serve(USAGE, self._serve_usage)
+
+    def _measure_path_bytes(self) -> Usage:
+        owners = (owned for owner, owned in self._index.by_owner.items() if owner is not None)
+        sizes = (sum(each.explicit_path_bytes for each in owned.values()) for owned in owners)
+        return Usage(max(sizes, default=0), MAX_EXPLICIT_PATH_BYTES_PER_OWNER)
 
     @asynccontextmanager
     async def reserve(self, owner: str | None, addition: Addition) -> AsyncIterator[None]:
         """Check an addition against the limits of the cluster and the owner, and count it until it is indexed."""
         request = _GetUsage(owner, addition.pattern)
         local = await self._serve_usage(request)
-        _check(local, owner, addition)
+        _check(local, owner, addition, self._registry)
         # Reserve before asking the other shards. Of two concurrent additions, at least one then sees the other.
         self._in_flight.setdefault(owner, []).append(addition)
         try:
             remote = await gather_or_cancel(self._remote_usage(shard, request) for shard in other_shards(self._shards))
-            _check(_Usage(*map(sum, zip(local, *remote, strict=True))), owner, addition)
+            _check(_Usage(*map(sum, zip(local, *remote, strict=True))), owner, addition, self._registry)
             yield
         finally:
             self._in_flight[owner].remove(addition)
@@ -130,7 +139,7 @@ def _count_overlap(pattern: Pattern, owned: Collection[IndexedSubscription], add
     return count_overlap(overlapping) + incomplete
 
 
-def _check(usage: _Usage, owner: str | None, addition: Addition) -> None:
+def _check(usage: _Usage, owner: str | None, addition: Addition, registry: LimitRegistry) -> None:
     if addition.subscriptions and usage.total >= MAX_SUBSCRIPTIONS:
         message = f"cluster has reached its limit of {MAX_SUBSCRIPTIONS} subscriptions"
         raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", message)
@@ -141,6 +150,7 @@ def _check(usage: _Usage, owner: str | None, addition: Addition) -> None:
         raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", message)
     # The completion of an interrupted creation is already counted.
     if usage.overlap + addition.subscriptions > MAX_OVERLAPPING_PATTERNS:
+        registry.rejections[Limit.OVERLAPPING_PATTERNS] += 1
         message = (
             f"the owner has reached its limit of {MAX_OVERLAPPING_PATTERNS} subscriptions whose patterns can match "
             "the same stream; use a narrower pattern, delete a subscription, or create this one with the admin scope"
@@ -150,6 +160,7 @@ def _check(usage: _Usage, owner: str | None, addition: Addition) -> None:
         message = f"an owner can link at most {MAX_EXPLICIT_LINKS_PER_OWNER} streams explicitly; use patterns"
         raise SubscriptionError("INVALID_REQUEST", message)
     if addition.links and usage.path_bytes + addition.path_bytes > MAX_EXPLICIT_PATH_BYTES_PER_OWNER:
+        registry.rejections[Limit.LINKED_PATH_BYTES] += 1
         message = (
             f"the paths that an owner links explicitly can have at most {MAX_EXPLICIT_PATH_BYTES_PER_OWNER} bytes "
             "in total; use patterns"

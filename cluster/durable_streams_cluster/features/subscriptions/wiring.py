@@ -51,7 +51,7 @@ class SubscriptionComponents:
             index=index,
             catalog=StreamCatalog(group, streams, shards, index, pacer),
             watches=watches,
-            quota=SubscriptionQuota(shards, index, pacer),
+            quota=SubscriptionQuota(shards, index, pacer, context.metrics.limit_registry),
             pacer=pacer,
             clock=clock,
             rng=rng,

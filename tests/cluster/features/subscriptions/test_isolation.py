@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.features.subscriptions import dispatcher, quota, service
 from durable_streams_cluster.features.subscriptions.dispatcher import WebhookResponse
 from durable_streams_cluster.features.subscriptions.patterns import Pattern
@@ -136,6 +137,7 @@ async def test_limits_the_patterns_of_an_owner_that_can_match_one_stream() -> No
         spec = webhook_spec(pattern="e/*/jobs")
         created = await asyncio.gather(*(node.request("create", f"s{number}", spec, **EVE) for number in range(20)))
         assert [status for status, _ in created].count(201) == quota.MAX_OVERLAPPING_PATTERNS
+        assert node.world.metrics.limit_registry.rejections[Limit.OVERLAPPING_PATTERNS] == 4
         node.stop()
         restarted = SubscriptionNode(node.world, seed=2)
         status, response = await restarted.request("create", "wide", webhook_spec(pattern="e/*/**"), **EVE)
