@@ -15,7 +15,7 @@ PURE_PACKAGES = (
 )
 
 _MODULES_BY_PACKAGE = {
-    f"{CLUSTER}.api": "validation",
+    f"{CLUSTER}.api": "page_memory validation",
     f"{CLUSTER}.auth": "credential_ref jwt_verifier policy principal rate_limit scopes",
     f"{CLUSTER}.cli.devcluster": "plan",
     f"{CLUSTER}.common": "errors ids limits path_cache text",

@@ -14,6 +14,7 @@ Modules:
     live_cursor: The position of a live read, which every protocol uses.
     backpressure: Read backpressure, through a memory budget for unsent responses.
     page_budget: The memory budget of the pages that requests hold.
+    page_memory: Upper bounds of the memory that the cached encodings of a page take.
 
 May depend on ``streams`` and lower layers.
 """

@@ -31,6 +31,8 @@ class ResponseBudget:
         self._limits = limits
         self.unsent_bytes = 0
         """The bytes that are buffered for all clients."""
+        self.unencoded_bytes = 0
+        """The part of ``unsent_bytes`` that HTTP responses have yet to encode and pass to their connections."""
         self._unsent_by_principal: dict[str, int] = {}
 
     def measure(self) -> Usage:
@@ -52,6 +54,16 @@ class ResponseBudget:
             yield
         finally:
             self.charge(principal, -size)
+
+    @contextmanager
+    def hold_unencoded(self, size: int) -> Iterator[None]:
+        """Like ``hold``, for the data of an HTTP response that is encoded as the client reads it."""
+        self.unencoded_bytes += size
+        try:
+            with self.hold(size):
+                yield
+        finally:
+            self.unencoded_bytes -= size
 
     @property
     def is_under_pressure(self) -> bool:

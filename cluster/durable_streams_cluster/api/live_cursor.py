@@ -8,7 +8,7 @@ A reader with its own task follows a stream like this::
                 await send(page)
             if page.closed or cursor.is_cancelled:
                 break
-            del page  # It counts against the page budget.
+            del page  # The wait returns its memory to the page budget.
             await cursor.wait(push=try_send)
 
 A cursor that has reached the tail is *parked*. While it is parked, it *pushes* the page of each notification to the
@@ -23,6 +23,7 @@ from math import inf
 from typing import Self
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadSource, ReadStart
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import NotFound
 
@@ -168,11 +169,13 @@ class LiveCursor:
     async def wait(self, timeout_s: float = inf, push: PushPage | None = None) -> bool:
         """Wait until the cursor needs another read or is cancelled, and pass new pages to ``push`` meanwhile.
 
-        Without ``push``, a new page ends the wait, and the next ``read`` returns it from memory.
+        Without ``push``, a new page ends the wait, and the next ``read`` returns it from memory. The wait
+        ends the task's hold on its last page (``page_budget.release_page``).
 
         Returns:
             False if ``timeout_s`` seconds have passed first. A read that follows such a wait is linearizable.
         """
+        release_page()
         if not self.park(push):
             await asyncio.sleep(0)  # A long catch-up must not block the event loop.
             return True

@@ -1,122 +1,284 @@
 """The memory budget of the pages that requests hold.
 
-A page counts for as long as anything refers to its records, whichever protocol or feature reads it. A caller must
-therefore drop its page before it reads the next one. Otherwise callers can wait for each other until they time out.
+A large page is charged to the task that has read it, whichever protocol or feature that task serves. A task holds one
+page at a time. Its hold ends when it reads another large page, when it calls ``release_page``, or when it ends for any
+reason. A request therefore needs no cleanup. A task that waits for a client or for new data after a read must drop the
+page and call ``release_page`` first.
 
-Once a response is in a connection's buffer, it counts against ``backpressure.ResponseBudget`` instead.
+Once a response is handed to a connection, it counts against ``backpressure.ResponseBudget`` instead.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Hashable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 from durable_streams_cluster.api.interface import Page, ReadRejected
+from durable_streams_cluster.api.page_memory import MAX_EXPANSION, SMALL_PAGE_BYTES, max_encoded_bytes
 from durable_streams_cluster.common.errors import Overloaded
+from durable_streams_cluster.common.fairness import MAX_SHARE, current_principal
 from durable_streams_cluster.common.named_limits import Limit, Usage, fullest
-from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, SIZE_CLASSES, WorkQueue, size_class
-from durable_streams_cluster.streams.view import Record, estimate_memory
+from durable_streams_cluster.common.single_flight import SingleFlight, retrieve_exception
+from durable_streams_cluster.common.work_queue import SIZE_CLASSES, WorkQueue, size_class
+from durable_streams_cluster.streams.view import estimate_memory
 
-SMALL_PAGE_BYTES = SIZE_CLASS_LIMITS[0]
-"""A page of at most this size does not count and never waits for memory."""
 MAX_LOADS = 2
 """Maximum number of pages per size class that are loaded concurrently."""
 
 
+def release_page() -> None:
+    """End the current task's hold on its page, if it has one. The task must not keep a reference to the page."""
+    holder = _current_holder.get()
+    if holder is not None and holder.task is asyncio.current_task():
+        holder.release()
+
+
 class PageBudget:
-    """A limit on the memory of pages. Each size class has its own, so that huge appends do not delay ordinary pages."""
+    """A limit on the memory of pages and their cached encodings, which no single principal can exhaust.
+
+    Each size class has its own capacity, so that huge appends do not delay ordinary pages. A page that several tasks
+    hold counts once, for the principal of the first task.
+    """
 
     def __init__(self, class_bytes: int, timeout_s: float) -> None:
-        """Create the budget. The pages of each size class may use ``class_bytes`` plus one page."""
+        """Create the budget. The pages of each size class may use ``class_bytes`` plus two pages."""
         self._timeout_s = timeout_s
-        self._shares = [_Share(class_bytes) for _ in SIZE_CLASSES]
+        self._classes = [_SizeClass(class_bytes) for _ in SIZE_CLASSES]
+        self._charges: dict[Hashable, _Charge] = {}
+        self._builds = SingleFlight[_Charge, None]()
         self._permits = WorkQueue(MAX_LOADS)
 
     @property
     def held_bytes(self) -> int:
         """The memory of the pages that are held or being loaded."""
-        return sum(share.held_bytes for share in self._shares)
+        return sum(each.held_bytes for each in self._classes)
 
     def measure(self) -> Usage:
         """Return the usage of the fullest size class."""
-        return fullest(Usage(share.held_bytes, share.max_bytes) for share in self._shares)
+        return fullest(Usage(each.held_bytes, each.capacity) for each in self._classes)
 
-    @asynccontextmanager
-    async def reserve(self, size_bytes: int) -> AsyncIterator[None]:
-        """Wait until a page of ``size_bytes`` may be loaded. Load it and call ``charge`` inside the context.
+    async def load(
+        self, key: Hashable, size: int, cached: Callable[[], Page | None], build: Callable[[], Awaitable[Page | None]]
+    ) -> Page | None:
+        """Wait for memory, and return a page that the current task then holds.
+
+        Args:
+            key: The values that determine the page's content. Tasks with the same key share one page.
+            size: The expected size of the page, in bytes.
+            cached: Returns the page if it is in a cache.
+            build: Builds the page. If it returns None, so does this method.
 
         Raises:
             Overloaded: The memory did not become free within ``timeout_s``.
         """
-        share = self._shares[size_class(size_bytes)]
+        holder = _reset_holder()
         try:
-            async with asyncio.timeout(self._timeout_s), self._permits.permit(size_bytes):
-                await share.acquire(size_bytes)
-                try:
-                    yield
-                finally:
-                    share.release(size_bytes)
-        except TimeoutError:
-            raise Overloaded(Limit.PAGE_BYTES) from None
+            charge = await self._acquire(holder, key, size, MAX_EXPANSION * size)
+            if charge.page is None:
+                self._set_page(charge, cached())
+            if charge.page is None:
+                await self._builds.run(charge, partial(self._build, charge, size, build))
+        except BaseException:
+            holder.release()
+            raise
+        page = charge.page
+        if page is None or page.size <= SMALL_PAGE_BYTES:
+            holder.release()
+        return page
 
     async def fetch(self, read: Callable[[], Awaitable[Page | ReadRejected]]) -> Page | ReadRejected:
-        """Return the result of a read from another process, whose size is not known in advance.
+        """Return the result of a read from another process. The current task holds the page if it is large.
 
-        If the budget is used up, drop the page, wait for memory, and read it again. Raises like ``reserve``.
+        The size is not known in advance. If the page does not fit, drop it, wait for memory, and read it again. Raises
+        like ``load``.
         """
         result = await read()
-        if not isinstance(result, Page) or isinstance(result.records, _ChargedRecords):
+        if not isinstance(result, Page) or (size := result.size) <= SMALL_PAGE_BYTES:
             return result
-        size = result.size
-        if size <= SMALL_PAGE_BYTES or not self._shares[size_class(size)].is_full:
-            self.charge(result)
-            return result
-        del result
-        async with self.reserve(size):
-            result = await read()
-            if isinstance(result, Page):
-                self.charge(result)
-            return result
+        holder = _reset_holder()
+        memory_bytes = _estimate_page_memory(result)
+        if id(result) not in self._charges and not self._classes[size_class(size)].can_start(memory_bytes):
+            del result
+            try:
+                await self._acquire(holder, object(), size, memory_bytes)
+                result = await read()
+            except BaseException:
+                holder.release()
+                raise
+        if isinstance(result, Page) and (size := result.size) > SMALL_PAGE_BYTES:
+            # Concurrent readers receive the same object. Its ID is unique while the charge refers to it.
+            charge = self._hold(_Request(holder, id(result), current_principal.get(), size, memory_bytes))
+            self._set_page(charge, result)
+        else:
+            holder.release()
+        return result
 
-    def charge(self, page: Page) -> None:
-        """Count a page against the budget until the last reference to it, or to a copy of it, is dropped."""
-        if (size := page.size) > SMALL_PAGE_BYTES and not isinstance(page.records, _ChargedRecords):
-            page.records = _ChargedRecords(page.records, self._shares[size_class(size)])
+    async def _acquire(self, holder: "_Holder", key: Hashable, size: int, memory_bytes: int) -> "_Charge":
+        """Make ``holder`` hold the charge of ``key``. A new charge waits until the principal has room for it."""
+        request = _Request(holder, key, current_principal.get(), size, memory_bytes)
+        pages = self._classes[size_class(size)]
+        if key in self._charges or pages.can_start(memory_bytes):
+            return self._hold(request)
+        granted: asyncio.Future[_Charge] = asyncio.get_running_loop().create_future()
+        backlog = pages.backlogs.setdefault(request.principal, {})
+        backlog[granted] = request
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                return await granted
+        except TimeoutError:
+            raise Overloaded(Limit.PAGE_BYTES) from None
+        finally:
+            if backlog.pop(granted, None) is not None:
+                if not backlog:
+                    del pages.backlogs[request.principal]
+                self._grant(pages)
+
+    def _grant(self, pages: "_SizeClass") -> None:
+        """Start the waiting reads that have room now. A principal that is served moves to the end of the queue."""
+        for principal, backlog in tuple(pages.backlogs.items()):
+            waiting_count = len(backlog)
+            while backlog:
+                granted, request = next(iter(backlog.items()))
+                if not granted.cancelled():
+                    if request.key not in self._charges and not pages.has_room(principal, request.memory_bytes):
+                        break
+                    granted.set_result(self._hold(request))
+                del backlog[granted]
+            if len(backlog) < waiting_count:
+                del pages.backlogs[principal]
+                if backlog:
+                    pages.backlogs[principal] = backlog
+
+    def _hold(self, request: "_Request") -> "_Charge":
+        """Replace the hold of the request's task with one on the request's key, even if there is no room."""
+        charge = self._charges.get(request.key)
+        if charge is None:
+            pages = self._classes[size_class(request.size)]
+            charge = _Charge(request.key, request.principal, pages, request.memory_bytes)
+            self._charges[request.key] = charge
+            pages.add(request.principal, request.memory_bytes)
+        charge.holder_count += 1
+        request.holder.release()
+        request.holder.on_release = partial(self._release, charge)
+        return charge
+
+    def _release(self, charge: "_Charge") -> None:
+        charge.holder_count -= 1
+        if not charge.holder_count:
+            del self._charges[charge.key]
+            charge.page = None  # A traceback may still refer to the charge.
+            self._resize(charge, 0)
+
+    async def _build(self, charge: "_Charge", size: int, build: Callable[[], Awaitable[Page | None]]) -> None:
+        async with self._permits.permit(size):
+            self._set_page(charge, await build())
+
+    def _set_page(self, charge: "_Charge", page: Page | None) -> None:
+        """Replace the memory that was reserved for a page with what the page can take."""
+        if page is not None and charge.page is None and charge.holder_count:
+            charge.page = page
+            self._resize(charge, _estimate_page_memory(page))
+
+    def _resize(self, charge: "_Charge", memory_bytes: int) -> None:
+        charge.pages.add(charge.principal, memory_bytes - charge.memory_bytes)
+        charge.memory_bytes = memory_bytes
+        self._grant(charge.pages)
 
 
-class _Share:
-    """The budget of one size class."""
+class _SizeClass:
+    """The memory that the pages of one size class take, and the reads that wait for it."""
 
-    def __init__(self, max_bytes: int) -> None:
+    def __init__(self, capacity: int) -> None:
+        self.capacity = capacity
+        self._held_by: dict[str | None, int] = {}
         self.held_bytes = 0
-        self.max_bytes = max_bytes
-        self._released = asyncio.Event()
+        self.backlogs: dict[str | None, dict[asyncio.Future[_Charge], _Request]] = {}
+        """The waiting reads of each principal, in the order of the principals' turns."""
 
-    @property
-    def is_full(self) -> bool:
-        return self.held_bytes > self.max_bytes
+    def can_start(self, memory_bytes: int) -> bool:
+        """Return whether the current principal has room for a page, and no earlier read that waits."""
+        principal = current_principal.get()
+        return principal not in self.backlogs and self.has_room(principal, memory_bytes)
 
-    async def acquire(self, size_bytes: int) -> None:
-        while self.is_full:
-            self._released.clear()
-            await self._released.wait()
-        self.held_bytes += size_bytes
+    def has_room(self, principal: str | None, memory_bytes: int) -> bool:
+        """Return whether the principal may hold another page.
 
-    def release(self, size_bytes: int) -> None:
-        self.held_bytes -= size_bytes
-        self._released.set()
+        The shares are those of ``FairCapacity``. But one page can exceed the whole capacity, so a principal's only page
+        is also admitted if a single other principal has filled it.
+        """
+        own = self._held_by.get(principal, 0)
+        if not own:
+            return self.held_bytes < self.capacity or len(self._held_by) <= 1
+        share = 1 if principal is None else MAX_SHARE
+        return own + memory_bytes <= share * (self.capacity - (self.held_bytes - own))
+
+    def add(self, principal: str | None, change: int) -> None:
+        self.held_bytes += change
+        if own := self._held_by.pop(principal, 0) + change:
+            self._held_by[principal] = own
 
 
-class _ChargedRecords(list[Record]):
-    """The records of a page, which return their memory to the budget when they are freed."""
+@dataclass(eq=False, slots=True)
+class _Charge:
+    """The memory of one page, which is held or being loaded."""
 
-    def __init__(self, records: list[Record], share: _Share) -> None:
-        super().__init__(records)
-        self._loop = asyncio.get_running_loop()
-        self._share = share
-        self._memory_bytes = estimate_memory(records)
-        share.held_bytes += self._memory_bytes
+    key: Hashable
+    principal: str | None
+    pages: _SizeClass
+    memory_bytes: int
+    holder_count: int = 0
+    page: Page | None = None
 
-    def __del__(self) -> None:
-        # Any thread can drop the last reference. RuntimeError means that the event loop is closed.
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._share.release, self._memory_bytes)
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """A task's request to hold a page."""
+
+    holder: "_Holder"
+    key: Hashable
+    principal: str | None
+    size: int
+    memory_bytes: int
+
+
+class _Holder:
+    """The hold of one task, in any budget."""
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        self.task: asyncio.Task[Any] | None = task
+        self.on_release: Callable[[], None] | None = None
+        task.add_done_callback(self._on_task_done)
+
+    def release(self) -> None:
+        on_release = self.on_release
+        if on_release is not None:
+            self.on_release = None
+            on_release()
+
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        self.task = None  # The task's context refers to this object.
+        self.release()
+        if task.cancelled():
+            retrieve_exception(task)  # Its traceback refers to the page, and is often part of a reference cycle.
+
+
+_current_holder: ContextVar[_Holder | None] = ContextVar("page_holder", default=None)
+"""Set by a task's first large read. A task inherits the value of its creator, which it must ignore."""
+
+
+def _reset_holder() -> _Holder:
+    """Return the holder of the current task, without a page. Otherwise the task could wait for its own memory."""
+    holder = _current_holder.get()
+    task = asyncio.current_task()
+    assert task is not None
+    if holder is None or holder.task is not task:
+        holder = _Holder(task)
+        _current_holder.set(holder)
+    holder.release()
+    return holder
+
+
+def _estimate_page_memory(page: Page) -> int:
+    return estimate_memory(page.records) + max_encoded_bytes(page, page.size)

@@ -17,6 +17,7 @@ from durable_streams_cluster.api.interface import (
     confirm_existing,
     resolve_fork_content_type,
 )
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.api.prefix_watch import PrefixWatch, create_known_streams_limit
 from durable_streams_cluster.api.validation import INVALID_JSON, BadRequest
 from durable_streams_cluster.auth.principal import Principal
@@ -248,6 +249,7 @@ class StreamsHandlers:
             )
         page = self.budget.admit(result)
         self._metrics.read_bytes += page.size
+        release_page()  # The task goes on to wait for the client, with only the response.
         return codec.encode_page(page)
 
     # -------------------------------------------------------------------------------------------------- streaming RPCs

@@ -11,6 +11,7 @@ Modules:
     auth: Authentication of requests.
     paths, headers, requests: Decoding of requests into commands and reads (pure).
     conditions: Rejection of the conditions and filters that a route does not evaluate (pure).
+    large_event: SSE events that are encoded piece by piece, as the client reads them.
     responses, caching, sse, event_offsets, pages: Encoding of outcomes and pages (pure, except ``PageRenderer``).
     codings, compressor, bodies: Content negotiation, compression of responses, and decompression of request bodies.
     admin: Cluster status and leadership transfer.

@@ -11,13 +11,14 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import BytePosition, Page, ReadRejected, ReadSource, parse_numeric_id
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.common.asgi import Message, Send
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.http_api import codings, pages, responses
 from durable_streams_cluster.http_api.compressor import ResponseCompressor
-from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
+from durable_streams_cluster.http_api.event_offsets import needs_offsets
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.http_api.pages import INLINE_RENDER_BYTES, PageRenderer
 from durable_streams_cluster.http_api.requests import ReadRequest
@@ -92,9 +93,11 @@ class CatchUpReads:
             del last
         selection = codings.negotiate(read.accept_encoding, page.size)
         if _is_slow_to_render(page):
-            await self.renderer.render(page, inject_offsets)
+            await self.renderer.render(page)
         if selection is None:
-            return self._page_response(self.budget.admit(page), read)
+            response = self._page_response(self.budget.admit(page), read)
+            self.budget.check(len(response.body))  # The body can be larger than the page.
+            return response
         response = self._page_response(page, read, selection.coding)
         return response if response.status == 304 else await self.compressor.compress(response, selection, page)
 
@@ -167,6 +170,8 @@ class _StreamedBody:
                 break
             else:
                 return {"type": "http.response.body", "body": body, "more_body": True}
+            finally:
+                release_page()
             await asyncio.sleep(RETRY_DELAY_S)
         raise ResponseAborted
 
@@ -196,9 +201,11 @@ class _StreamedBody:
         """Return the page's part of the body, and move past the page. Raises Overloaded without moving."""
         reads, self._unsent_page_bytes = self._reads, page.size
         if _is_slow_to_render(page):
-            await reads.renderer.render(page, inject_offsets)
+            await reads.renderer.render(page)
         reads.budget.admit(page)
         part = Response(200, [], pages.content(page)[1:-1] if self._is_json else pages.content(page))
+        self._unsent_page_bytes = len(part.body)
+        reads.budget.check(len(part.body))
         prefix = self._separator if page.records else b""
         if self._gzip is not None:
             gzip, prefix = self._gzip.extend(prefix, part.body)

@@ -11,16 +11,19 @@ from msgspec.structs import replace
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page, ReadSource
 from durable_streams_cluster.api.live_cursor import LiveCursor
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
 from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, event_source, pages, responses, sse
-from durable_streams_cluster.http_api.event_offsets import inject_offsets, needs_offsets
+from durable_streams_cluster.http_api.event_offsets import needs_offsets
 from durable_streams_cluster.http_api.extensions import Request
 from durable_streams_cluster.http_api.headers import COMMON
+from durable_streams_cluster.http_api.large_event import DEFER_EVENT_KEY, PIECES_PER_ITERATION, LargeEvent
 from durable_streams_cluster.http_api.metering import mark_live_read
 from durable_streams_cluster.http_api.pages import PageRenderer
 from durable_streams_cluster.http_api.push import PUSH_KEY, SsePusher
@@ -104,6 +107,7 @@ class LiveReads:
         self._open_reads: dict[int, _Reader] = {}
         self._draining = False
         self._renderer = PageRenderer()
+        self._encoding_turns = WorkQueue(PIECES_PER_ITERATION)
 
     def drain(self) -> None:
         """End all open live reads as if they had timed out, and end new ones after their first page.
@@ -158,13 +162,15 @@ class LiveReads:
             page = replace(page, at_start=True)
         if page.records:
             if needs_offsets(page):
-                await self._renderer.render(page, inject_offsets)
+                await self._renderer.render(page)
                 self._budget.admit(page)  # Check again: many readers may have waited for this page.
             cursor = self.cursor(request.cursor)
             wall_ms = self._clock.wall_ms()
             response = pages.response_head(page, request, wall_ms, cursor, cache_all_pages=self._cache_all_pages)
             if response.status == 200:
                 response.body = pages.content(page)
+                if page.generation_starts:  # The offsets make the body larger than the page.
+                    self._budget.check(len(response.body))
                 self._metrics.read_bytes += page.size
             return response
         headers = [
@@ -188,7 +194,7 @@ class LiveReads:
     # ---------------------------------------------------------------------------------------------------------- SSE
 
     async def sse(self, path: str, request: ReadRequest, http_request: Request) -> Response | None:
-        """Stream pages until the SSE lifetime ends, each in one write with its control event (PROTOCOL 5.8).
+        """Stream pages until the SSE lifetime ends, each with its control event (PROTOCOL 5.8).
 
         If the server provides a ``Push``, new data is written directly while the reader waits at the tail (see
         ``SsePusher``).
@@ -205,7 +211,7 @@ class LiveReads:
             if request.has_seen_close and page.closed and not page.records:
                 return _end_of_stream(page)
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page, request)})
-            encode_event = sse.first_event if request.reports_start else sse.event
+            reports_start = request.reports_start
             push = http_request.scope.get(PUSH_KEY)
             cursor = self.cursor(request.cursor)
             pusher = SsePusher(
@@ -217,15 +223,24 @@ class LiveReads:
                 now_ms = self._clock.monotonic_ms()
                 done = page.closed or reader.is_cancelled or now_ms >= deadline_ms
                 if reader.advance(page) or done:
-                    if "sse" not in page.encoded:
-                        await self._renderer.render(page, sse.encode)
-                        if not self._budget.can_send(page.size):  # Other readers of this page used up the budget.
-                            break
-                    event = [_chunk(encode_event(page, pusher.cursor) + retry, more=not done)]
+                    large_event = None
+                    if "sse" in page.encoded or sse.is_small(page):
+                        events = sse.event(page, pusher.cursor)
+                    elif (large_event := await self._prepare_large_event(page)) is not None:
+                        events = sse.large_event_ending(page, pusher.cursor)
+                    else:
+                        break
+                    if reports_start:
+                        events = sse.add_start(events, page)
+                    message = [_chunk(events + retry, more=not done)]
                     self._metrics.read_bytes += page.size
-                    del page  # A stalled client must hold only the copy in the transport.
-                    await send(event.pop())
-                    encode_event, retry = sse.event, b""
+                    del page, events  # A stalled client must hold only what the response budget counts.
+                    if large_event is not None:
+                        await _send_large_event(large_event, http_request, reader)
+                        if reader.is_disconnected:
+                            return None
+                    await send(message.pop())
+                    reports_start, retry = False, b""
                     pusher.sent_ms = now_ms
                     if done:
                         return None
@@ -252,6 +267,13 @@ class LiveReads:
                 pusher.advance_cursor()
             await send(_chunk(b"", more=False))
             return None
+
+    async def _prepare_large_event(self, page: Page) -> LargeEvent | None:
+        """Return the page's data event, or None if the response budget has no room for it."""
+        if needs_offsets(page):
+            await self._renderer.render(page)
+        event = LargeEvent(page, self._budget, self._encoding_turns)
+        return event if self._budget.can_send(event.size) else None
 
     async def _read_next_page(self, reader: LiveCursor) -> Page | None:
         """Read the next page. Return None if the read fails, the stream was replaced, or the budget is exhausted."""
@@ -329,6 +351,15 @@ class _Reader(LiveCursor):
             pass
         self.is_disconnected = True
         self.cancel()
+
+
+async def _send_large_event(event: LargeEvent, http_request: Request, reader: _Reader) -> None:
+    """Move the event's data from the page budget to the response budget, and send it."""
+    release_page()
+    if (defer := http_request.scope.get(DEFER_EVENT_KEY)) is not None:
+        defer(event)
+    else:
+        await event.send(http_request.send, lambda: reader.is_disconnected)
 
 
 def _chunk(body: bytes, *, more: bool = True) -> Message:

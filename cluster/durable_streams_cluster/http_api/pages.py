@@ -4,7 +4,6 @@ The functions are pure. :class:`PageRenderer` encodes a large page incrementally
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
 from functools import partial
 
 import msgspec
@@ -29,27 +28,24 @@ _HEAD_TEMPLATE = b"%b: %b\r\n" % SANDBOX + (
 MAX_RENDERS = 2
 """Maximum number of concurrent renders per size class. Each takes one step per event loop iteration."""
 
-Encode = Callable[[Page], Iterator[None]]
-"""Renders one representation of a page and caches it on the page. Yields between steps."""
-
 
 class PageRenderer:
-    """Renders a large page without blocking the event loop, once for all concurrent readers."""
+    """Injects the offsets of a large page without blocking the event loop, once for all concurrent readers."""
 
     def __init__(self) -> None:
-        self._in_flight = SingleFlight[tuple[int, Encode], None]()
-        """Keyed by the page's ``id`` and the encoder."""
+        self._in_flight = SingleFlight[int, None]()
+        """Keyed by the page's ``id``."""
         self._queue = WorkQueue(MAX_RENDERS)
 
-    async def render(self, page: Page, encode: Encode) -> None:
+    async def render(self, page: Page) -> None:
         """Wait until the page is rendered. Return at once if it is small enough to render inline."""
         if page.size <= INLINE_RENDER_BYTES:
             return
-        await self._in_flight.run((id(page), encode), partial(self._render, page, encode))
+        await self._in_flight.run(id(page), partial(self._render, page))
 
-    async def _render(self, page: Page, encode: Encode) -> None:
+    async def _render(self, page: Page) -> None:
         async with self._queue.permit(page.size):
-            for _ in encode(page):
+            for _ in inject_offsets(page):
                 await asyncio.sleep(0)
 
 

@@ -59,7 +59,11 @@ class SsePusher:
     def _try_push(self, page: Page) -> bool:
         if page.closed:  # The reader's task must end the response.
             return False
-        event = sse.event(sse.as_binary(page) if self._wants_base64 else page, self.cursor)
+        if self._wants_base64:
+            page = sse.as_binary(page)
+        if "sse" not in page.encoded and not sse.is_small(page):
+            return False
+        event = sse.event(page, self.cursor)
         assert self._push is not None
         if not (self._budget.can_send(len(event)) and self._push(event)):
             return False

@@ -1,7 +1,8 @@
 """Encoding of pages as server-sent events (PROTOCOL 5.8). Pure.
 
-A page becomes one ``data`` event and one ``control`` event, which are sent in a single write. If the connection ended
-between the two, the client would have the data but not the new offset, and would read the data again.
+A page becomes one ``data`` event and one ``control`` event. The end of the first is sent in the same write as the
+second. If the connection ended between the two, the client would have the data but not the new offset, and would read
+the data again.
 
 An ``EventSource`` resumes from the ID of its last complete event instead, so both events have the page's end offset as
 their ID. Only the control event's ID shows the close: a client that missed that event must receive it on reconnecting.
@@ -9,20 +10,22 @@ The ID is the last field, because the official suite expects ``data`` directly a
 """
 
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Generator
 from functools import lru_cache
 
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.api.page_memory import MAX_CACHED_EVENT_BYTES, SMALL_PAGE_BYTES, SSE_EXPANSION
 from durable_streams_cluster.http_api.event_offsets import inject_offsets
 from durable_streams_cluster.http_api.event_source import CLOSED_ID_SUFFIX
 from durable_streams_cluster.streams.metadata import DEFAULT_CONTENT_TYPE, media_type
 
 KEEP_ALIVE = b": keep-alive\n\n"
 
-SLICE_BYTES = 192 * 1024
+SLICE_BYTES = 12 * 1024
 """Bytes encoded per slice. A multiple of 3, so that only the last base64 slice has padding."""
+_CR, _LF = b"\r\n"
 
 
 @lru_cache(maxsize=256)  # Most streams use one of a few types.
@@ -39,37 +42,58 @@ def as_binary(page: Page) -> Page:
     return replace(page, content_type=DEFAULT_CONTENT_TYPE, after_cr=False, encoded={})
 
 
-def encode(page: Page) -> Iterator[None]:
-    """Encode the page's ``data`` event up to its ID, and cache it for all its readers. Yield after each slice.
+def is_small(page: Page) -> bool:
+    """Return whether the page may be passed to :func:`event`. Any other is sent as a ``LargeEvent``."""
+    size = page.size
+    if SSE_EXPANSION * size <= MAX_CACHED_EVENT_BYTES:
+        return True
+    if size > SMALL_PAGE_BYTES:
+        return False
+    if is_binary(page.content_type):
+        return True
+    text = payload(page)
+    line_breaks = text.count(b"\n") + text.count(b"\r")
+    return len(text) + SSE_EXPANSION * line_breaks <= MAX_CACHED_EVENT_BYTES
 
-    CR, LF and CRLF all end a line in an event stream (WHATWG HTML 9.2.5), so each line gets its own ``data`` field.
-    Parsers strip one space after the colon, so a line that starts with a space gets an extra one. A CRLF that is split
-    across two pages is one line break: the first page has already ended the line, so the second drops its LF, and has
-    no data event if nothing else remains.
+
+def payload(page: Page) -> bytes:
+    """Return the unencoded data of the page's ``data`` event.
+
+    A CRLF that is split across two pages is one line break. The first page has already ended the line, so the second
+    drops its LF, and has no data event if nothing else remains.
     """
     if page.generation_starts:
-        yield from inject_offsets(page)
-    payload = page.content
-    if page.after_cr:
-        payload = payload[1:]
-    parts = [b"event: data\ndata:"] if payload else []
-    binary = is_binary(page.content_type)
+        for _ in inject_offsets(page):
+            pass
+    return page.content[1:] if page.after_cr else page.content
+
+
+def encode_slices(data: bytes, *, is_binary: bool) -> Generator[bytes, None, None]:
+    """Yield the ``data`` event of a payload, up to its ID.
+
+    CR, LF and CRLF all end a line in an event stream (WHATWG HTML 9.2.5), so each line gets its own ``data`` field.
+    Parsers strip one space after the colon, so a line that starts with a space gets an extra one.
+    """
+    if data:
+        yield b"event: data\ndata:"
     start, at_line_start = 0, True
-    while start < len(payload):
+    while start < len(data):
         end = start + SLICE_BYTES
-        if not binary and payload[end - 1 : end + 1] == b"\r\n":
+        if not is_binary and data[end - 1 : end + 1] == b"\r\n":
             end += 1
-        chunk = payload[start:end]
-        if binary:
-            parts.append(b64encode(chunk))
-        else:
-            lines = chunk.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-            parts.append(b" " if at_line_start and lines[:1] == b" " else b"")
-            parts.append(lines.replace(b"\n", b"\ndata:").replace(b"\ndata: ", b"\ndata:  "))
-            at_line_start = lines[-1:] == b"\n"
+        chunk = data[start:end]
         start = end
-        yield
-    page.encoded["sse"] = b"".join(parts)
+        if is_binary:
+            yield b64encode(chunk)
+            continue
+        if at_line_start and chunk[:1] == b" ":
+            yield b" "
+        if _CR in chunk:
+            chunk = chunk.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+        at_line_start = chunk[-1] == _LF
+        if _LF in chunk:
+            chunk = chunk.replace(b"\n", b"\ndata:").replace(b"\ndata: ", b"\ndata:  ")
+        yield chunk
 
 
 def control_event(page: Page, offset: bytes, cursor: str) -> bytes:
@@ -85,21 +109,29 @@ def control_event(page: Page, offset: bytes, cursor: str) -> bytes:
     )
 
 
-def first_event(page: Page, cursor: str) -> bytes:
-    """Return ``event`` with the page's start in the control event, because an ``EventSource`` cannot read headers."""
-    events, field, rest = event(page, cursor).rpartition(b'"streamNextOffset"')
+def add_start(events: bytes, page: Page) -> bytes:
+    """Add the page's start to the control event that ends ``events``. An ``EventSource`` cannot read headers."""
+    head, field, rest = events.rpartition(b'"streamNextOffset"')
     at_start = b'"atStart":true,' if page.at_start else b""
-    return b'%b"streamStartOffset":"%b",%b%b%b' % (events, bytes(page.start), at_start, field, rest)
+    return b'%b"streamStartOffset":"%b",%b%b%b' % (head, bytes(page.start), at_start, field, rest)
 
 
 def event(page: Page, cursor: str) -> bytes:
-    """Return the page's ``data`` event, if it has data, followed by its ``control`` event."""
+    """Return a small page's ``data`` event, if it has data, followed by its ``control`` event.
+
+    The page caches the data event for its other readers.
+    """
     offset = bytes(page.next)
     control = control_event(page, offset, cursor)
     if not page.records:
         return control
     if "sse" not in page.encoded:
-        for _ in encode(page):
-            pass
+        page.encoded["sse"] = b"".join(encode_slices(payload(page), is_binary=is_binary(page.content_type)))
     data = page.encoded["sse"]
     return b"%b\nid:%b\n\n%b" % (data, offset, control) if data else control
+
+
+def large_event_ending(page: Page, cursor: str) -> bytes:
+    """Return what follows the slices of a page's ``data`` event: its ID, and the ``control`` event."""
+    offset = bytes(page.next)
+    return b"\nid:%b\n\n%b" % (offset, control_event(page, offset, cursor))

@@ -133,8 +133,8 @@ class SharedState(ResponseState):
 
     @property
     def is_under_pressure(self) -> bool:
-        """Whether this listener's connections hold at least half of the response budget."""
-        return self.unsent_bytes >= self.limits.max_unsent_bytes // 2
+        """Whether this listener's connections and their responses hold at least half of the response budget."""
+        return self.unsent_bytes + self._budget.unencoded_bytes >= self.limits.max_unsent_bytes // 2
 
     def allows_host(self, host: bytes) -> bool:
         """Return whether the listener serves requests with this ``Host`` value."""

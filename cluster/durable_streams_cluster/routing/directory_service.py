@@ -11,6 +11,7 @@ from itertools import compress
 import msgspec
 
 from durable_streams_cluster.api.interface import Page, Tail
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.api.shards import Method, ShardCalls
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
@@ -112,6 +113,7 @@ class DirectoryService:
         """Return the latest version, if any, and the stream's tail offset, if the stream exists."""
         await self._group.read_barrier(ignores_slots=True)
         page = await self._streams.read(DIRECTORY_STREAM, Tail(1), linearizable=False)
+        release_page()  # The page is decoded at once, and the task may run for long.
         if not isinstance(page, Page):
             return None, None
         return msgspec.json.decode(page.bodies[-1], type=Directory) if page.records else None, page.next

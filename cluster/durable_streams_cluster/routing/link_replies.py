@@ -7,6 +7,7 @@ from typing import Any
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import Page, ReadRejected
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import ClusterError, StorageError
 from durable_streams_cluster.common.work_queue import WorkQueue
@@ -65,6 +66,7 @@ class ReplyThrottle:
             size = result.size
             if not link.has_capacity(size, request_id):
                 del result
+                release_page()
                 async with self._queues[link.classify(size, request_id)].permit(size):
                     await self.wait_for_capacity(size, request_id)
                     result = await read(budget.capped_page_bytes(max_bytes or 0))

@@ -9,6 +9,7 @@ from collections import deque
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.api.page_memory import max_encoded_bytes
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.view import limit_records
 
@@ -27,6 +28,10 @@ class TailCache:
         """The stream ID and the highest tail position (bytes) that any reader saw, possibly ahead of the cache."""
         self.size = 0
         """Total size of the cached bodies, in bytes."""
+        self.memory_bytes = 0
+        """``size`` plus the most that readers can add by caching encodings on the pages."""
+        self._page_sizes: deque[tuple[int, int]] = deque()
+        """What each page contributes to ``size`` and to ``memory_bytes``."""
 
     @property
     def end(self) -> Offset | None:
@@ -52,11 +57,15 @@ class TailCache:
                 # up to date.
                 self._pages[-1] = replace(self._pages[-1], up_to_date=False, encoded={})
             self._pages.append(page)
+            size = 0
             for record in page.records:  # ``Page.size`` costs three calls, and this runs for every live append.
-                self.size += len(record.body)
+                size += len(record.body)
+            memory_bytes = size + max_encoded_bytes(page, size)
+            self._page_sizes.append((size, memory_bytes))
+            self.size += size
+            self.memory_bytes += memory_bytes
             if len(self._pages) > MAX_PAGES:
-                for record in self._pages.popleft().records:
-                    self.size -= len(record.body)
+                self._evict_oldest()
         elif self._pages and page.closed:
             self._pages[-1] = replace(self._pages[-1], closed=True, up_to_date=True, encoded={})
         return previous is None or bool(page.records) or page.closed
@@ -73,12 +82,20 @@ class TailCache:
     def trim(self, max_bytes: int) -> None:
         """Evict the oldest pages until the cache fits within the given number of bytes."""
         while self._pages and self.size > max_bytes:
-            self.size -= self._pages.popleft().size
+            self._evict_oldest()
+
+    def _evict_oldest(self) -> None:
+        self._pages.popleft()
+        size, memory_bytes = self._page_sizes.popleft()
+        self.size -= size
+        self.memory_bytes -= memory_bytes
 
     def clear(self) -> None:
         """Discard all pages and the end offset."""
         self._pages.clear()
-        self._end_page, self.size = None, 0
+        self._page_sizes.clear()
+        self._end_page = None
+        self.size = self.memory_bytes = 0
 
     def get(self, at: Offset, max_bytes: int | None) -> Page | None:
         """Return at most one page that starts at the offset ``at``, or None on a cache miss.

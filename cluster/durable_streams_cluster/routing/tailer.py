@@ -106,14 +106,14 @@ class TailerPool:
             return
         candidates = iter(self._tailers.values())
         while self._size > self._max_bytes and (victim := next(candidates, None)) is not None:
-            self._size -= victim.cache.size
+            self._size -= victim.cache.memory_bytes
             victim.cache.trim(0)
 
     def discard(self, tailer: "Tailer") -> None:
         """Remove a tailer that has finished or has no readers, and release its cache."""
         if self._tailers.get(tailer.path) is tailer:
             del self._tailers[tailer.path]
-        self._size -= tailer.cache.size
+        self._size -= tailer.cache.memory_bytes
         tailer.cache.clear()
 
     def resume(self) -> None:
@@ -190,11 +190,11 @@ class Tailer:
     def _on_page(self, page: Page) -> None:
         self._failing_since_s, self._backoff_s, self.error = None, MIN_BACKOFF_S, None
         cache = self.cache
-        old_size = cache.size
+        old_size = cache.memory_bytes
         if cache.add(page):
             if cache.size > MAX_CACHE_BYTES:
                 cache.trim(MAX_CACHE_BYTES)
-            self._pool.on_cache_resized(self, cache.size - old_size)
+            self._pool.on_cache_resized(self, cache.memory_bytes - old_size)
             self._notify_readers(page if page.records and page.up_to_date and page.is_contiguous else None)
 
     def _on_end(self, reason: Exception | ReadRejected | None) -> None:
@@ -229,7 +229,7 @@ class Tailer:
 
     def _reset_cache(self) -> None:
         """Clear the cache and notify the readers, which then read directly from the shard."""
-        old_size = self.cache.size
+        old_size = self.cache.memory_bytes
         self.cache.clear()
         self._pool.on_cache_resized(self, -old_size)
         self._notify_readers()

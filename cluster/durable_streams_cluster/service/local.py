@@ -37,7 +37,8 @@ from durable_streams_cluster.api.interface import (
     Tail,
     format_stream_id,
 )
-from durable_streams_cluster.api.page_budget import SMALL_PAGE_BYTES, PageBudget
+from durable_streams_cluster.api.page_budget import PageBudget
+from durable_streams_cluster.api.page_memory import SMALL_PAGE_BYTES
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.api.validation import BadRequest, validate_write_command
 from durable_streams_cluster.api.watch import PathWatch
@@ -46,7 +47,6 @@ from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageError, Unavailable
 from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.named_limits import Limit
-from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
@@ -188,7 +188,6 @@ class LocalStreamService:
         self.remote_usage = RemoteUsage(shards, lambda: authenticator is not None and authenticator.has_owner_quotas)
         shards.serve_stream(WATCH_USAGE, UsageReporter(group).watch)
         self._pages = PageCache(limits.shares.page_cache_bytes)
-        self._page_builds = SingleFlight[PageKey, Page | None]()
         self._listing_permits = WorkQueue(MAX_LISTINGS)
         self._listing_changes = ListingChangeLog(group, self._read_barrier)
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
@@ -556,11 +555,12 @@ class LocalStreamService:
     def _get_page(
         self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords
     ) -> Page | _PendingPage:
-        """Return the page at ``start`` if it is cached or small. Concurrent readers share any other build."""
+        """Return the page at ``start`` if it is small. Any other needs the page budget, even if it is cached."""
         key = (ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, bounds)
         page = self._pages.get(key)
         if page is not None:
-            return page
+            size = page.size
+            return page if size <= SMALL_PAGE_BYTES else self._defer_page(key, ref, meta, start, inherited, size)
         # Compacted records can be larger than the range that they cover.
         is_compacted = start.position < read.compacted_upto(self._view, ref, meta)
         size = bounds.max_bytes if is_compacted else min(bounds.max_bytes, meta.tail - start.position)
@@ -576,19 +576,21 @@ class LocalStreamService:
             self.cold.prefetch(ref, meta, start.position)
         if any(start.position < stream.packed_upto for _, stream, _ in read.local_ancestors(self._view, ref, meta)):
             size += MAX_BLOCK_MEMORY_BYTES  # A paused build holds its block, even if the cache has evicted it.
-        slices = self._build_page(ref, meta, start, bounds, inherited)
-        is_valid = partial(is_stored_data_unchanged, self._view, ref, meta, start.position)
-        return partial(self._page_builds.run, key, partial(self._run_page_build, key, slices, is_valid, size))
+        return self._defer_page(key, ref, meta, start, inherited, size)
 
-    async def _run_page_build(
-        self, key: PageKey, slices: Generator[object, None, Page], is_valid: Callable[[], bool], size: int
-    ) -> Page | None:
-        async with self.page_budget.reserve(size):
-            page = await run_slices(slices, is_valid)
+    def _defer_page(
+        self, key: PageKey, ref: StreamRef, meta: StreamMeta, start: Offset, inherited: InheritedRecords, size: int
+    ) -> _PendingPage:
+        """Return a function that waits for memory, and then takes the page from the cache or builds it in slices."""
+
+        async def build() -> Page | None:
+            is_valid = partial(is_stored_data_unchanged, self._view, ref, meta, start.position)
+            page = await run_slices(self._build_page(ref, meta, start, key[-1], inherited), is_valid)
             if page is not None:
-                self.page_budget.charge(page)
                 self._pages.put(key, page)
             return page
+
+        return partial(self.page_budget.load, key, size, partial(self._pages.get, key), build)
 
     def _build_page(
         self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords

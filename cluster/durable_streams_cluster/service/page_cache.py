@@ -5,6 +5,7 @@ from collections import OrderedDict
 import msgspec
 
 from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.api.page_memory import max_encoded_bytes
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.view import estimate_memory
 
@@ -30,7 +31,7 @@ position, the stream's tail position, whether the stream is closed, and the page
 
 
 class PageCache:
-    """A FIFO cache of pages, bounded in bytes.
+    """A FIFO cache of pages, bounded in bytes. The bound includes the encodings that readers cache on a page.
 
     The key determines the page's content, so entries never need to be invalidated.
     """
@@ -47,9 +48,7 @@ class PageCache:
 
     def put(self, key: PageKey, page: Page) -> None:
         """Cache a page, evicting the oldest ones. Skip a page that would take more than half of the cache."""
-        # A page also holds its encoded forms (SSE, base64), which take about twice its size, and its compressed forms,
-        # which take at most its size.
-        memory_bytes = estimate_memory(page.records) + 3 * page.size + 512
+        memory_bytes = estimate_memory(page.records) + max_encoded_bytes(page, page.size) + 512
         if memory_bytes > self._max_bytes // 2:
             return
         if key in self._pages:

@@ -2,10 +2,8 @@
 
 import asyncio
 
-from msgspec.structs import replace
-
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, StreamService
-from durable_streams_cluster.api.page_budget import SMALL_PAGE_BYTES
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.streams.offsets import Offset
 
@@ -50,8 +48,7 @@ class LiveReader:
                     return
                 if self.pages and not self.pages[-1].up_to_date:
                     assert page.bodies, "got an empty page after a page that was not up to date"
-                if page.size > SMALL_PAGE_BYTES:  # Keep a copy that does not count against the page budget.
-                    page = replace(page, records=list(page.records))
+                release_page()
                 self.pages.append(page)
                 self.data += b"".join(page.bodies)
                 self._offset = page.next

@@ -6,6 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from durable_streams_cluster.api.interface import OffsetSentinel
+from durable_streams_cluster.api.page_memory import SSE_EXPANSION
 from durable_streams_cluster.common.errors import Unauthenticated, Unavailable
 from durable_streams_cluster.common.limits import MIB, Limits
 from durable_streams_cluster.routing import tailer
@@ -321,10 +322,10 @@ async def test_caches_stay_within_shared_budget() -> None:
                 await append(gateway, b"x" * MIB, path)
                 await settle()
             sizes = {name: pool.get(name).cache.size for name in paths}  # type: ignore[union-attr]
-            assert sum(sizes.values()) == pool._size <= budget_bytes
+            assert 2 * sum(sizes.values()) == pool._size <= budget_bytes, "a page counts with its encodings"
             assert sizes[path] == MAX_CACHE_BYTES
         full = [path for path in paths if sizes[path]]
-        assert full == paths[-(budget_bytes // MAX_CACHE_BYTES) :]
+        assert full == paths[-(budget_bytes // (2 * MAX_CACHE_BYTES)) :]
         for path in (full[0], paths[0]):
             await append(gateway, b"x" * MIB, path)
             await settle()
@@ -343,6 +344,6 @@ async def test_delivers_append_larger_than_cache() -> None:
         await append(gateway, b"y")
         await asyncio.sleep(0.1)
         assert {live_reader.data[-2:] for live_reader in readers} == {b"xy"}
-        assert gateway.client.tailers._size == 1
+        assert gateway.client.tailers._size == 1 + 1 + SSE_EXPANSION
         assert gateway.node.call_counts["Read"] <= 2 + 4, "the readers must share their upstream reads"
         await stop_readers(*readers)

@@ -290,6 +290,8 @@ async def test_random_schedule_delivers_all_data_to_every_reader(seed: int) -> N
                 reader.resume_reading()
                 reader.disconnect()
                 await reader.finish()
+                complete_events, end, _ = reader.body.rpartition(b"\n\n")  # It may have left during a large event.
+                reader.response_chunks = [complete_events, end]
                 assert expected.startswith(sse_data(reader))
             case "stall" if readers:
                 random.choice(readers).paused = True

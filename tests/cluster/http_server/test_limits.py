@@ -215,6 +215,21 @@ async def test_slow_reader_causes_backpressure_and_is_disconnected() -> None:
             assert world.server.rejected == {"slow_reader": 1}
 
 
+async def test_data_of_large_events_shortens_the_stall_timeout() -> None:
+    loop = asyncio.get_running_loop()
+    async with serving(FloodApp()) as world:
+        state = world.server.state
+        with socket.socket() as client, state._budget.hold_unencoded(state.limits.max_unsent_bytes // 2):
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            client.connect(("127.0.0.1", world.server.port))
+            client.setblocking(False)
+            await loop.sock_sendall(client, GET)
+            await wait_until_stalled(world)
+            world.advance_time(1)
+            await wait_until(lambda: not state.tasks)
+            assert world.server.rejected == {"slow_reader": 1}
+
+
 async def wait_until_stalled(world: World) -> None:
     """Wait until writing stays paused. The kernel's buffers may still grow after the first pause."""
     paused_iterations = 0

@@ -11,6 +11,7 @@ import pytest
 
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, StreamInfo, StreamService, Tail
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.api.shards import Method
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import (
@@ -101,12 +102,12 @@ async def test_large_read_waits_while_other_readers_hold_the_page_budget() -> No
     async with running_link(Limits(memory_budget=64 * MIB, max_inflight_bytes=16 * MIB)) as link:
         body = bytes(4 * MIB)
         await link.client.submit(append("s", body))
-        held = await link.client.read("s", START)
+        await link.client.read("s", START)
         waiting = asyncio.create_task(link.client.read("s", START))
         await asyncio.sleep(5)
         assert isinstance(await link.client.read("s", OffsetSentinel.NOW), Page)
         assert not waiting.done()
-        del held
+        release_page()
         page = await waiting
         assert isinstance(page, Page)
         assert page.content == body

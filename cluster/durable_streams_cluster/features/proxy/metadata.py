@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamInfo, StreamService
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.auth.credential_ref import ANONYMOUS_CREDENTIAL, CredentialRef
 from durable_streams_cluster.common.errors import OverQuota
 from durable_streams_cluster.streams.commands import Append, Create, Delete, LeaseTerms
@@ -134,6 +135,7 @@ class ResponseMetadataStore:
         if metadata is not None and (metadata.outcome is not None or not refresh):
             return metadata
         page = await self._streams.read(metadata_path(response_id), OffsetSentinel.START)
+        release_page()  # The page is decoded at once, and the task may run for long.
         if not isinstance(page, Page) or not page.records:
             return None
         start, *rest = page.bodies

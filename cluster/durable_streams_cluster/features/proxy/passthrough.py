@@ -8,6 +8,7 @@ import asyncio
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, StreamService
 from durable_streams_cluster.api.live_cursor import LiveCursor
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.asgi import Receive, Send
 from durable_streams_cluster.common.errors import ClusterError
@@ -140,6 +141,7 @@ class PassthroughApi:
                     self._metrics.read_bytes += page.size
                     bodies, is_closed = [page.content] if page.records else [], page.closed
                     del page  # A stalled or idle client must hold only the copy in the transport.
+                    release_page()
                     if bodies:
                         await send({"type": "http.response.body", "body": bodies.pop(), "more_body": True})
                     if is_closed:

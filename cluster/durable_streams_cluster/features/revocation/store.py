@@ -12,6 +12,7 @@ from contextlib import suppress
 import msgspec
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart, StreamService
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, RevocationList, revocation_key
 from durable_streams_cluster.common.clock import Clock
@@ -130,6 +131,7 @@ class RevocationStore:
         """Read the stream to its tail. Concurrent calls are safe, because adding an entry is idempotent."""
         while True:
             page = await self._streams.read(REVOCATION_STREAM, self._offset, PAGE_BYTES)
+            release_page()  # The page is decoded at once, and the task may run for long.
             if isinstance(page, Page):
                 for entry in msgspec.json.decode(page.content, type=list[Entry]):
                     self._revoked.add(*entry)

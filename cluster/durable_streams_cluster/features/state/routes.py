@@ -9,6 +9,7 @@ import contextlib
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import OffsetGone, OffsetSentinel, Page, ReadRejected, StreamService
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS, WorkQueue
@@ -58,6 +59,7 @@ class StateView:
             if not isinstance(probe, Page):
                 return responses.from_read_rejection(probe)
             del probe
+            release_page()
         for max_bytes in HISTORY_LIMITS:
             with contextlib.suppress(_HistoryTooLargeError):
                 async with self._queue.permit(max_bytes):
@@ -119,4 +121,4 @@ class StateView:
             if page.up_to_date or (until is not None and page.next.position >= until.position):
                 return rows, page
             offset = page.next
-            del page  # The next read may wait for the memory of this page.
+            del page  # The next read returns its memory to the page budget.

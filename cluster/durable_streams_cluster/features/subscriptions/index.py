@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from durable_streams_client.types import DEAD_LETTER_INFIX, DeliveryFailure
 from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
@@ -421,6 +422,7 @@ class SubscriptionIndex:
                 return changes, offset  # The log was deleted. The deletion triggers its own notification.
             bodies, offset, is_up_to_date = page.bodies, page.next, page.up_to_date
             del page  # A paced owner must not keep the page budget from other readers.
+            release_page()
             for body in bodies:
                 await self._pacer.acquire(subscription.owner, 1 + len(body) // 1024)
                 changes += model.decode(body)

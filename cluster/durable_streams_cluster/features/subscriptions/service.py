@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from durable_streams_client.types import NO_CHECKPOINT, Backlog, Checkpoint, StreamAck, SubscriptionLeaseRef
 from durable_streams_cluster.api.interface import Page
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.auth.credential_ref import CredentialRef
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
@@ -625,6 +626,7 @@ class SubscriptionService:
 
     async def _is_written(self, subscription: IndexedSubscription, offset: Offset, write_id: str) -> bool:
         page = await self._streams.read(subscription.log_path, offset, linearizable=False)
+        release_page()  # The page is decoded at once, and the task may run for long.
         return isinstance(page, Page) and bool(page.bodies) and model.decode(page.bodies[0])[0].write_id == write_id
 
     async def read_barrier(self) -> None:

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from durable_streams_client.types import SigningKey
 from durable_streams_cluster.api.interface import Page, StreamService
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.common.errors import ClusterError, Unavailable
 from durable_streams_cluster.features.subscriptions.schemas import ALGORITHM, base64url, public_jwk
 from durable_streams_cluster.streams.commands import Append, Create
@@ -212,6 +213,7 @@ class Keyring:
     async def _read(self, path: str, *, linearizable: bool = True) -> tuple[list[Key], Offset]:
         """Return the keys in a stream and its tail offset. Omit duplicates: several nodes may copy the same key."""
         page = await self._streams.read(path, START, linearizable=linearizable)
+        release_page()  # The page is decoded at once, and the task may run for long.
         if not isinstance(page, Page):
             return [], START
         keys = map(Key, dict.fromkeys(_decode(page.content)))

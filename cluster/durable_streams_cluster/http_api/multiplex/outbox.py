@@ -5,6 +5,7 @@ that reads slowly holds few pages however many streams it follows.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import TypeVar
@@ -15,6 +16,7 @@ from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.asgi import Send
 from durable_streams_cluster.common.fairness import current_principal
 from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.http_api.large_event import LargeEvent
 from durable_streams_cluster.http_api.push import Push
 
 MAX_BUFFERED_BYTES = 128 * KIB
@@ -45,7 +47,11 @@ class Outbox:
         self._principal = current_principal.get()
         self._loop = asyncio.get_running_loop()
         self._events: list[bytes] = []
+        self._large_events: deque[tuple[bytes, LargeEvent]] = deque()
+        """The large events, each with the events before it. They all precede ``_events``."""
         self._size = 0
+        """The size of ``_events`` and ``_large_events``."""
+        self._is_disconnected = False
         self._is_sending = True
         """Whether ``send`` is in progress, or has not sent the first part of the body yet, which cannot be pushed."""
         self._is_closed = False
@@ -66,6 +72,17 @@ class Outbox:
         self._events.append(events)
         self._size += len(events)
         self._budget.charge(self._principal, len(events))
+
+    def add_large(self, event: LargeEvent) -> None:
+        """Buffer a large event, like :meth:`add`. The caller must add the rest of it at once.
+
+        The outbox sends the event, so that it is completed even if its read is stopped.
+        """
+        if self._is_closed:
+            return
+        self._large_events.append((b"".join(self._events), event))
+        self._events = []
+        self._charge(event.size)
 
     async def put(self, name: str, label: str, fields: object) -> None:
         """Add one event with JSON data, and then wait until the outbox has space for more."""
@@ -90,6 +107,10 @@ class Outbox:
         self._is_closed = True
         self._needs_send.set()
 
+    def on_disconnect(self) -> None:
+        """Stop encoding large events."""
+        self._is_disconnected = True
+
     async def run(self) -> None:
         """Send the events that cannot be pushed, until the outbox is closed."""
         try:
@@ -98,18 +119,37 @@ class Outbox:
                 await self._needs_send.wait()
                 self._needs_send.clear()
                 has_more, self._is_sending = not self._is_closed, True
+                while self._large_events:
+                    await self._send_large_event()
+                    if self._is_disconnected:
+                        return
                 with self._budget.hold(self._size):
                     await self._send({"type": "http.response.body", "body": self._take(), "more_body": has_more})
                 self._is_sending = False
                 self._has_progressed.set()
         finally:
             self._is_closed = True
-            self._take()
+            self._large_events.clear()
+            self._discard()
+
+    async def _send_large_event(self) -> None:
+        earlier_events, event = self._large_events.popleft()
+        if earlier_events:
+            await self._send({"type": "http.response.body", "body": earlier_events, "more_body": True})
+        self._charge(-len(earlier_events) - event.size)  # The event charges itself from here on.
+        del earlier_events
+        self._has_progressed.set()
+        await event.send(self._send, lambda: self._is_disconnected)
+
+    def _charge(self, change: int) -> None:
+        self._size += change
+        self._budget.charge(self._principal, change)
 
     def _flush(self) -> None:
         if not self._events:
             return
-        if not self._is_sending and self._push is not None and self._push(b"".join(self._events)):
+        can_push = not (self._is_sending or self._large_events)
+        if can_push and self._push is not None and self._push(b"".join(self._events)):
             self._discard()
         else:
             self._needs_send.set()

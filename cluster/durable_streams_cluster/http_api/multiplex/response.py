@@ -22,6 +22,7 @@ from durable_streams_cluster.common.errors import ClusterError, Forbidden, Overl
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import MAX_ANONYMOUS_READS, MAX_READS_PER_NODE, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
+from durable_streams_cluster.common.single_flight import retrieve_exception
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import responses, sse
 from durable_streams_cluster.http_api.auth import HttpAuthenticator
@@ -166,6 +167,7 @@ class _Response:
     async def _watch_client(self) -> None:
         while (await self._http_request.receive())["type"] != "http.disconnect":
             pass
+        self._outbox.on_disconnect()
         self.end()
 
     async def _tick(self, interval_s: float) -> None:
@@ -231,6 +233,7 @@ class _Response:
         task = self._group.create_task(self._read(read))
         self._open_reads[read.label] = read, task
         task.add_done_callback(partial(self._on_read_ended, read))
+        task.add_done_callback(retrieve_exception)  # The task group still reports a failure.
 
     def _start_waiting_reads(self) -> None:
         with suppress(Overloaded):

@@ -3,11 +3,13 @@
 from collections.abc import Awaitable, Callable
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadRejected, ReadSource, ReadStart, Watch
+from durable_streams_cluster.api.page_budget import release_page
 from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.http_api import responses, sse
 from durable_streams_cluster.http_api.event_source import CLOSED_ID_SUFFIX
 from durable_streams_cluster.http_api.extensions import Request, ResponseAborted
 from durable_streams_cluster.http_api.headers import USER
+from durable_streams_cluster.http_api.large_event import DEFER_EVENT_KEY, LargeEvent
 from durable_streams_cluster.http_api.live import BASE64_ENCODING, WATCH_DISCONNECT_KEY, WRAP_SOURCE_KEY
 from durable_streams_cluster.http_api.multiplex.outbox import Outbox, encode_event
 from durable_streams_cluster.http_api.multiplex.request import StreamEntry
@@ -55,6 +57,7 @@ class StreamRead:
             "method": "GET",
             "query_string": query,
             PUSH_KEY: self._push,
+            DEFER_EVENT_KEY: self._defer,
             WRAP_SOURCE_KEY: self._wrap,
             WATCH_DISCONNECT_KEY: lambda: None,  # The multiplexed response watches the connection.
         }
@@ -63,6 +66,8 @@ class StreamRead:
             response = await serve(Request("GET", path, query, headers, outer.origin, scope, outer.receive, self._send))
         except ResponseAborted:  # The access was revoked. The next attempt reports that.
             return None
+        finally:
+            release_page()  # The task may wait for long before its next attempt.
         if response is not None and response.status < 400:
             return responses.problem(400, "bad_request", "url and offset do not describe a live read", field="url")
         return response
@@ -77,6 +82,11 @@ class StreamRead:
         elif (events := message["body"]) not in (b"", sse.KEEP_ALIVE) and not self.has_ended:
             self.has_ended = events.endswith(CLOSED_ID_SUFFIX + b"\n\n")
             self._add(events.removesuffix(CLOSED_ID_SUFFIX + b"\n\n") + b"\n\n" if self.has_ended else events)
+
+    def _defer(self, event: LargeEvent) -> None:
+        """Buffer a large event. Its ID follows through ``_send``, without a task switch in between."""
+        if not self.has_ended:
+            self._outbox.add_large(event)
 
     def _push(self, events: bytes) -> bool:
         if self.has_ended or self._outbox.is_full:
