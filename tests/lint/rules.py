@@ -304,6 +304,59 @@ def coroutines_are_not_wrapped(source: Source) -> Iterator[Finding]:
                 yield last.lineno, f"{function.name} ends by running a nested coroutine"
 
 
+def _server_nodes(source: Source, keyword: str) -> list[ast.AST]:
+    """Return the syntax nodes of a server module, or none if its text does not match ``keyword``."""
+    if not (source.module.startswith(CLUSTER) and re.search(keyword, source.text)):
+        return []
+    return [node for statement in source.statements for node in ast.walk(statement)]
+
+
+def server_has_no_finalizers(source: Source) -> Iterator[Finding]:
+    """Release the resource explicitly, for example in a ``with`` block. A reference cycle can delay a finalizer."""
+    for node in _server_nodes(source, "__del__|weakref"):
+        if isinstance(node, Function) and node.name == "__del__":
+            yield node.lineno, "__del__"
+        elif isinstance(node, ast.Call):
+            name = last_name(node.func)
+            has_callback = name in ("ref", "proxy", "WeakMethod") and len(node.args) + len(node.keywords) > 1
+            if name == "finalize" or has_callback:
+                yield node.lineno, ast.unparse(node)[:100]
+
+
+def _generators_with_cleanup(source: Source) -> Iterator[str]:
+    """Yield the names of the async generators that yield inside ``with`` or ``try``-``finally``."""
+    for function in _server_nodes(source, "yield"):
+        if not isinstance(function, ast.AsyncFunctionDef):
+            continue
+        for block in ast.walk(function):
+            has_cleanup = isinstance(block, ast.With | ast.AsyncWith) or getattr(block, "finalbody", None)
+            if has_cleanup and any(isinstance(node, ast.Yield) for node in ast.walk(block)):
+                yield function.name
+
+
+@cache
+def _all_generators_with_cleanup() -> frozenset[str]:
+    return frozenset(name for source in sources() for name in _generators_with_cleanup(source))
+
+
+def server_closes_async_generators(source: Source) -> Iterator[Finding]:
+    """Wrap the generator in ``contextlib.aclosing``. Otherwise its cleanup waits for the garbage collector."""
+    nodes = _server_nodes(source, "async for")
+    if not nodes:
+        return
+    names = _all_generators_with_cleanup() | set(_generators_with_cleanup(source))
+    for function in nodes:
+        if not isinstance(function, ast.AsyncFunctionDef):
+            continue
+        body = list(ast.walk(function))
+        assigned = {last_name(node.targets[0]): node.value for node in body if isinstance(node, ast.Assign)}
+        for loop in body:
+            if isinstance(loop, ast.AsyncFor) or (isinstance(loop, ast.comprehension) and loop.is_async):
+                iterable = assigned.get(loop.iter.id) if isinstance(loop.iter, ast.Name) else loop.iter
+                if isinstance(iterable, ast.Call) and last_name(iterable.func) in names:
+                    yield iterable.lineno, ast.unparse(iterable)[:100]
+
+
 RULES: tuple[Rule, ...] = (
     pure_code_does_no_io,
     pure_code_has_no_global_state,
@@ -314,6 +367,8 @@ RULES: tuple[Rule, ...] = (
     cited_docs_exist,
     nested_coroutines_are_used,
     coroutines_are_not_wrapped,
+    server_has_no_finalizers,
+    server_closes_async_generators,
 )
 
 

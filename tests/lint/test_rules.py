@@ -25,6 +25,8 @@ RAFT = f"cluster/{CLUSTER}/raft/core.py"
 PARTLY_PURE = f"client/{CLIENT}/cli/admin.py"
 TEST = "tests/test_a.py"
 NESTED = "def test_a():\n    async def main(): main\n"
+SERVER = f"cluster/{CLUSTER}/api/a.py"
+GENERATOR = "async def items():\n    with budget.hold(): yield\nasync def main():\n"
 VIOLATIONS: list[tuple[Rule, str, str]] = [
     (rules.pure_code_does_no_io, PARTLY_PURE, "import os\ndef build_bundle(): helper()\ndef helper(): os.getpid()"),
     (rules.pure_code_does_no_io, RAFT, "import asyncio"),
@@ -60,6 +62,11 @@ VIOLATIONS: list[tuple[Rule, str, str]] = [
     (rules.nested_coroutines_are_used, TEST, f"async {NESTED}    assert True"),
     (rules.coroutines_are_not_wrapped, TEST, f"{NESTED}    asyncio.run(main())"),
     (rules.coroutines_are_not_wrapped, TEST, f"{NESTED}    run_script(target, main)"),
+    (rules.server_has_no_finalizers, SERVER, "class A:\n    def __del__(self): pass"),
+    (rules.server_has_no_finalizers, SERVER, "import weakref\nweakref.finalize(page, release)"),
+    (rules.server_has_no_finalizers, SERVER, "from weakref import ref\nref(page, release)"),
+    (rules.server_closes_async_generators, SERVER, f"{GENERATOR}    async for _ in items(): pass"),
+    (rules.server_closes_async_generators, SERVER, f"{GENERATOR}    a = items()\n    return [b async for b in a]"),
 ]
 
 
@@ -74,6 +81,7 @@ def test_every_rule_has_a_violation_and_a_docstring() -> None:
 
 
 VALID = [
+    (SERVER, f"{GENERATOR}    async with aclosing(items()) as a:\n        async for _ in a: pass"),
     (TEST, f"async {NESTED}    await main()"),
     (TEST, f"{NESTED}    simulate(main)\n    simulate(main)"),
     (RAFT, f"from {CLUSTER}.common.ids import Term\nfrom . import log\nfrom {CLUSTER}.raft.log import RaftLog"),

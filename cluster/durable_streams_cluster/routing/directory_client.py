@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import aclosing
 
 from durable_streams_cluster.api.shards import ShardCalls
 from durable_streams_cluster.common.errors import ClusterError, ConfigError
@@ -120,8 +121,9 @@ class DirectoryClient:
         """Receive each version of the directory, until cancelled."""
         while True:
             try:
-                async for directory in self._shards.stream(0, WATCH, True):
-                    self._observe(directory)
+                async with aclosing(self._shards.stream(0, WATCH, True)) as directories:
+                    async for directory in directories:
+                        self._observe(directory)
             except ClusterError as error:
                 self.problem = str(error)
             await asyncio.sleep(RETRY_INTERVAL_S)

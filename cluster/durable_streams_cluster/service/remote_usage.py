@@ -8,6 +8,7 @@ its last report remains in effect.
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 
 import msgspec
 
@@ -112,12 +113,13 @@ class RemoteUsage:
 
     async def _receive_reports(self, shard: int) -> None:
         unconfirmed = set(self._by_shard[shard])
-        async for report in self._shards.stream(shard, WATCH_USAGE, UsageRequest()):
-            for owner, usage in report.owners:
-                unconfirmed.discard(owner)
-                self._update(shard, owner, usage)
-            while report.completes_scan and unconfirmed:
-                self._update(shard, unconfirmed.pop(), ZERO_USAGE)
+        async with aclosing(self._shards.stream(shard, WATCH_USAGE, UsageRequest())) as reports:
+            async for report in reports:
+                for owner, usage in report.owners:
+                    unconfirmed.discard(owner)
+                    self._update(shard, owner, usage)
+                while report.completes_scan and unconfirmed:
+                    self._update(shard, unconfirmed.pop(), ZERO_USAGE)
 
     def _update(self, shard: int, owner: str, usage: OwnerUsage) -> None:
         known = self._by_shard[shard]
