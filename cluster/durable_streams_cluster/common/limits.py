@@ -94,7 +94,7 @@ class MemoryShares:
     page_bytes: int
     """The pages of each size class that requests hold."""
     page_cache_bytes: int
-    """The cached pages. They also count against ``page_bytes``, so this share must be smaller."""
+    """The cached pages, with their encodings."""
     tail_cache_bytes: int
     """The recent data of the streams that a router follows on all other shards."""
     inherited_bytes: int
