@@ -17,6 +17,7 @@ import pytest
 
 from durable_streams_client.cli import main as cli_main
 from tests.support.event_loops import on_new_loop
+from tests.support.leaks import LeakChecker
 
 ROOT = Path(__file__).parents[1]
 NIGHTLY_TARGET = re.compile(r"^nightly-([\w-]+):.*\n(?:\t.*\n)*?\t.*\$\(NIGHTLY\)", re.MULTILINE)
@@ -90,13 +91,15 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
-    """Run an ``async def`` test on the event loop that its closest ``loop`` marker describes."""
+    """Run an ``async def`` test on the event loop that its closest ``loop`` marker describes, and check for leaks."""
     marker = pyfuncitem.get_closest_marker("loop", pytest.mark.loop.mark)
     # Hypothesis calls its inner test once per example, so each example gets a new loop.
     hypothesis_handle = getattr(pyfuncitem.obj, "hypothesis", None)
     owner, name = (hypothesis_handle, "inner_test") if hypothesis_handle else (pyfuncitem, "obj")
     with pytest.MonkeyPatch.context() as patch:
         if inspect.iscoroutinefunction(test := getattr(owner, name)):
+            if pyfuncitem.get_closest_marker("leaves_work_unfinished") is None:
+                test = LeakChecker(patch).wrap(test)
             patch.setattr(owner, name, on_new_loop(test, *marker.args, **marker.kwargs))
         return (yield)
 

@@ -443,6 +443,8 @@ class NodeProcess:
         """Treat an unexpected error in a background task as a violation, although a real node would continue."""
         if isinstance(error, DataLoss):
             return  # ``_observed_report_lost`` has checked it.
+        if isinstance(error.__context__, GeneratorExit):
+            return  # The simulator is discarding the task, whose cleanup cannot run without an event loop.
         Supervisor.report(self.driver.supervisor, name, error, **fields)
         if self.metrics.background_task_errors.get((name, "failed")):
             self.node.world.violations.append(f"task {name} failed on {self.node.name}: {error!r}")

@@ -59,14 +59,14 @@ class FairCapacity:
         if principal is not None and amount:
             self._used_by[principal] = self._used_by.get(principal, 0) + amount
         if not self.used:
-            self._resources_in_use.add(self)
+            self._resources_in_use[self] = None
         self.used += amount
 
     def release(self, principal: str | None, amount: int = 1) -> None:
         """Return an amount that the principal has reserved."""
         self.used -= amount
         if not self.used:
-            self._resources_in_use.discard(self)
+            self._resources_in_use.pop(self, None)
         if principal is not None and amount:
             self._used_by[principal] -= amount
             if not self._used_by[principal]:

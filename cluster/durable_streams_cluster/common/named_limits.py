@@ -140,7 +140,7 @@ class LimitRegistry:
 
     def __init__(self) -> None:
         self.rejections = Counter[Limit]()
-        self.resources_in_use: set[Resource] = set()
+        self.resources_in_use: dict[Resource, None] = {}
         self._resource_capacities: dict[Limit, int] = {}
         self._measures: list[tuple[Limit, Callable[[], Usage]]] = []
 

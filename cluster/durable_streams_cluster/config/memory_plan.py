@@ -23,6 +23,10 @@ FIXED_CACHE_BYTES = 96 * MIB
 decoded blocks, notifications and messages to peers."""
 STATE_VIEW_BYTES = 56 * MIB
 """The materialization of the largest history that ``view=state`` reads."""
+SIZE_CLASS_BYTES = 2 * MIB
+"""The largest page of the smaller size class."""
+PAGE_EXPANSION = 5
+"""The memory of a page with all its cached encodings, as a multiple of its size."""
 CONNECTION_BYTES = 24 * KIB
 TLS_CONNECTION_BYTES = 64 * KIB
 GRPC_CALL_BYTES = 16 * KIB
@@ -80,8 +84,8 @@ def plan_memory(config: Config | GatewayConfig) -> MemoryPlan:
     if isinstance(config, Config):
         shares |= _plan_storage(config)
     if isinstance(config, GatewayConfig) or config.shards > 1:
-        # The pages that requests hold may use as much as the caches, plus one page in each of two size classes.
-        shares["Pages of other processes"] = 2 * limits.shares.tail_cache_bytes + 2 * limits.max_append_bytes
+        cache_bytes = limits.shares.tail_cache_bytes
+        shares["Pages of other processes"] = cache_bytes + _plan_held_pages(cache_bytes // 2, limits)
     shares |= _plan_requests(limits, connection_bytes)
     if isinstance(config, Config) or config.grpc is not None:
         shares |= _plan_grpc(limits, connection_bytes)
@@ -97,8 +101,7 @@ def _plan_storage(config: Config) -> dict[str, int]:
     plan = {
         "Block cache": shares.cache_bytes,
         "Memtables": 4 * shares.flush_bytes,
-        # Each of the two size classes may exceed its share by one page.
-        "Pages": 2 * (shares.page_bytes + config.limits.max_append_bytes),
+        "Pages": shares.page_cache_bytes + _plan_held_pages(shares.page_bytes, config.limits),
         "Index of a state compaction": shares.state_index_bytes,
     }
     if config.shards > 1:
@@ -106,6 +109,12 @@ def _plan_storage(config: Config) -> dict[str, int]:
     if config.bucket is not None:
         plan["Bucket transfers"] = 2 * shares.cold_block_bytes + 5 * shares.cold_object_bytes
     return plan
+
+
+def _plan_held_pages(class_bytes: int, limits: Limits) -> int:
+    """Return the memory of a ``PageBudget``. Each of its two size classes may exceed its share by two pages."""
+    largest_pages_bytes = SIZE_CLASS_BYTES + limits.max_append_bytes
+    return 2 * class_bytes + 2 * PAGE_EXPANSION * largest_pages_bytes
 
 
 def _plan_requests(limits: Limits, connection_bytes: int) -> dict[str, int]:

@@ -5,7 +5,9 @@ from dataclasses import fields
 import pytest
 
 from durable_streams_cluster.api import watch
+from durable_streams_cluster.api.page_memory import MAX_EXPANSION
 from durable_streams_cluster.common.limits import MIB, MemoryShares, PeerLimits
+from durable_streams_cluster.common.work_queue import SIZE_CLASS_LIMITS
 from durable_streams_cluster.config import memory_plan
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.memory_plan import MemoryPlan, plan_memory
@@ -17,16 +19,13 @@ from tests.support.memory_shares import override_shares
 
 SHARES_WITH_OWN_LIMIT = {"inflight_bytes", "unsent_bytes"}
 """These shares become fields of ``Limits`` when the configuration is loaded."""
-SHARES_WITHIN_OTHERS = {"page_cache_bytes"}
 
 
 def plan_node(file_text: str = "") -> MemoryPlan:
     return plan_memory(Config.load({}, {}, file_text))
 
 
-@pytest.mark.parametrize(
-    "share", sorted({field.name for field in fields(MemoryShares)} - SHARES_WITH_OWN_LIMIT - SHARES_WITHIN_OTHERS)
-)
+@pytest.mark.parametrize("share", sorted({field.name for field in fields(MemoryShares)} - SHARES_WITH_OWN_LIMIT))
 def test_ceiling_includes_every_share(share: str, monkeypatch: pytest.MonkeyPatch) -> None:
     file_text = 'shards = 2\nbucket = "s3://streams/data"'
     before = plan_node(file_text).ceiling_bytes
@@ -44,6 +43,8 @@ def test_allowances_cover_the_fixed_sizes() -> None:
         + 2 * (peers.raft_queue_bytes + peers.bulk_queue_bytes)
     )
     assert fixed_bytes < memory_plan.FIXED_CACHE_BYTES
+    assert MAX_EXPANSION <= memory_plan.PAGE_EXPANSION
+    assert SIZE_CLASS_LIMITS[1] <= memory_plan.SIZE_CLASS_BYTES
     assert 7 * MAX_HISTORY_BYTES <= memory_plan.STATE_VIEW_BYTES
 
 

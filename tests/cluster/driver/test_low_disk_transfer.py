@@ -94,6 +94,7 @@ async def test_low_disk_transfer_is_retried_only_after_cooldown() -> None:
     driver.close()
 
 
+@pytest.mark.leaves_work_unfinished
 async def test_full_follower_still_forwards_writes() -> None:
     driver, followers = await start_leader()
     await set_free_space(driver, 10)

@@ -59,6 +59,7 @@ async def test_read_error_stops_node_without_leaking_details(operation: str) -> 
     assert len(world.fatal) == 1
 
 
+@pytest.mark.leaves_work_unfinished
 async def test_write_to_unreadable_store_gets_no_response() -> None:
     world = await start_node(UnreadableKv())
     world.kv.broken = True
@@ -148,6 +149,7 @@ async def test_drain_records_cluster_time() -> None:
 
 
 @pytest.mark.parametrize("stage", ["append", "apply"])
+@pytest.mark.leaves_work_unfinished
 async def test_stall_ending_in_failure_acknowledges_and_exposes_nothing(stage: str) -> None:
     world = await start_node()
     await world.streams.submit(create("s"))

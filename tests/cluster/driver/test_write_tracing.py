@@ -74,6 +74,7 @@ async def test_skips_unsampled_writes_and_records_failures() -> None:
     span = recorder.one("append")
     assert attributes(span)["durable_streams.outcome"] == type(results[0]).__name__
     assert [event.name for event in span.events] == ["exception"]
+    world.disk.release()
 
 
 async def test_releases_completed_writes_while_others_are_unsent(monkeypatch: pytest.MonkeyPatch) -> None:

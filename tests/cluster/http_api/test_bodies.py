@@ -61,9 +61,9 @@ async def test_close_needs_no_gzip_body() -> None:
 
 async def test_content_counts_against_the_body_budget() -> None:
     server = await start()
-    server.app._bodies.reserve(None, 2 * MIB)
-    assert (await send(server, gzip.compress(bytes(2 * MIB)))).status == 429
-    assert (await send(server, gzip.compress(bytes(KIB)))).status == 204
+    with server.app._bodies.hold(2 * MIB):
+        assert (await send(server, gzip.compress(bytes(2 * MIB)))).status == 429
+        assert (await send(server, gzip.compress(bytes(KIB)))).status == 204
 
 
 @pytest.mark.parametrize(("body", "status"), [(gzip.compress(bytes(3 * MIB)), 204), (BOMB, 413)], ids=["valid", "bomb"])

@@ -105,6 +105,7 @@ async def test_response_ends_with_append_that_reaches_limit(
             responses.append(await get(server, "s", f"offset={response_offset(responses[-1])}"))
         assert [len(response.body) for response in responses] == sizes
         assert b"".join(response.body for response in responses) == b"".join(bodies)
+        server.app.budget.unsent_bytes -= unsent_bytes
 
 
 async def test_limit_may_fall_into_data_on_another_shard() -> None:
@@ -175,6 +176,7 @@ async def test_large_append_waits_for_response_budget(recovers: bool) -> None:
         with contextlib.nullcontext() if recovers else pytest.raises(ResponseAborted):
             await response.finish()
         assert (response.ended, len(response.body)) == (recovers, 105 if recovers else 5)
+        server.app.budget.unsent_bytes = 0
 
 
 async def test_response_continues_after_brief_outage(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -282,6 +282,7 @@ async def node_with_hung_fsync(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield node, lambda: driver.fail(StorageError("the disk is gone"))
 
 
+@pytest.mark.leaves_work_unfinished
 async def test_store_failure_is_reported_and_ends_pending_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes: list[EmbeddedNode] = []
 

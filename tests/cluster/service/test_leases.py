@@ -161,10 +161,12 @@ async def test_heartbeat_is_admitted_despite_overload(cause: str) -> None:
     async with serve(limits=limits) as world:
         await world.streams.submit(create())
         append = Append("s", TEXT, b"x", False, None, None)
-        world.driver.group.reserve(append, limits.max_inflight_bytes if cause == "bytes" else 0)
+        reserved_bytes = limits.max_inflight_bytes if cause == "bytes" else 0
+        world.driver.group.reserve(append, reserved_bytes)
         with pytest.raises(Overloaded):
             world.streams.submit(append)
         assert isinstance(await world.streams.submit(RenewLease("s")), LeaseRenewed)
+        world.driver.group.release(reserved_bytes)
 
 
 async def test_low_disk_space_blocks_neither_heartbeats_nor_expiry() -> None:

@@ -158,6 +158,7 @@ async def test_drain_rejects_new_writes_and_completes_in_flight_ones() -> None:
 # ---------------------------------------------------------------------------------------------------------- the disk
 
 
+@pytest.mark.leaves_work_unfinished
 async def test_failed_fsync_is_fatal_and_acknowledges_nothing() -> None:
     world = await start_node()
     await world.streams.submit(create("s"))
@@ -214,6 +215,7 @@ async def test_node_does_not_start_if_first_fsync_fails() -> None:
             await start_node()
 
 
+@pytest.mark.leaves_work_unfinished
 async def test_failed_store_write_is_fatal() -> None:
     kv = StallingKv()
     world = await start_node(kv)

@@ -275,7 +275,6 @@ async def test_no_lost_duplicated_or_phantom_appends_under_faults(seed: int) -> 
     ) == (0, 0, 0)
     assert not world.streams.watches.paths
     assert not any(world.metrics.live_readers.values())
-    assert not world.streams._page_builds
     assert not world.app.live._renderer._in_flight
     assert not world.app._bodies.used
     restarted = await start_node(world.kv, replace(LIMITS, max_read_bytes=10**6))

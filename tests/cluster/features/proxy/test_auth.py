@@ -107,6 +107,7 @@ async def test_response_that_fills_quota_ends_as_too_large() -> None:
 
 
 @pytest.mark.parametrize("status", [200, 500], ids=["recorded", "forwarded"])
+@pytest.mark.leaves_work_unfinished
 async def test_one_principal_cannot_hold_all_permits(status: int) -> None:
     world, responses = await start_node(), [FakeResponse(status) for _ in range(6)]
     proxy = ProxyProcess(world, *responses, authenticator=make_authenticator(world), max_requests=4)

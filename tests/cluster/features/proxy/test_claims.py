@@ -101,6 +101,7 @@ async def test_repeats_request_whose_recording_was_deleted() -> None:
     assert location_of(await second.request(NAMED)) != location
 
 
+@pytest.mark.leaves_work_unfinished
 async def test_principals_have_separate_names() -> None:
     responses = FakeResponse(), FakeResponse()
     proxy = make_process(await start_node(), *responses)

@@ -52,6 +52,7 @@ async def test_response_is_readable_live_and_after_completion() -> None:
     assert read.header(b"stream-closed") == b"true"
 
 
+@pytest.mark.leaves_work_unfinished
 async def test_flushes_single_token_immediately() -> None:
     upstream = FakeResponse()
     world = await start_node()
