@@ -262,6 +262,7 @@ async def delete_all_streams(world: World) -> None:
     assert {key[:1] for key, _ in world.kv.scan(ColumnFamily.DATA, b"", b"\xff")} == {b"G", b"O"}
 
 
+@pytest.mark.leaves_work_unfinished  # On the nodes that have crashed.
 async def test_no_lost_duplicated_or_phantom_appends_under_faults(seed: int) -> None:
     run = StressRun(Random(seed))
     await run.run()
