@@ -7,7 +7,6 @@ import json
 import re
 from dataclasses import replace
 from datetime import date
-from random import Random
 from urllib.parse import quote, unquote_to_bytes
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, Since, Tail
@@ -207,7 +206,7 @@ def check_read(data: bytes) -> None:
         assert request.at.before is None or request.live is ReadMode.CATCH_UP
     else:
         assert isinstance(request.at, Since | OffsetSentinel)
-    cursor = caching.cursor(request.cursor, 1_750_000_000_000, 0.5)
+    cursor = caching.cursor(request.cursor, 1_750_000_000_000)
     assert cursor.isascii()
     assert cursor.isdigit()
 
@@ -361,10 +360,10 @@ def check_if_match(value: bytes) -> None:
 def check_caching(data: bytes) -> None:
     """Check that cursors advance, that an ETag matches only its own page, and that ``max-age`` respects expiry."""
     provider = DataProvider(data)
-    wall_ms, jitter = provider.integer(2**48), Random(provider.byte()).random()
+    wall_ms, position = provider.integer(2**48), provider.byte()
     client_cursor = provider.text()
-    current = int(caching.cursor(None, wall_ms, jitter))
-    cursor = caching.cursor(client_cursor, wall_ms, jitter)
+    current = int(caching.cursor(None, wall_ms, position))
+    cursor = caching.cursor(client_cursor, wall_ms, position)
     assert cursor.isascii()
     assert cursor.isdigit()
     assert int(cursor) >= current

@@ -1,6 +1,7 @@
 """nginx with the configuration that the deployment guide documents."""
 
 import contextlib
+import os
 import re
 import shutil
 import signal
@@ -25,12 +26,12 @@ def find_program(name: str, package: str) -> str:
     return executable
 
 
-def render_nginx_config(directory: Path, port: int, gateway_ports: Sequence[int]) -> str:
+def render_nginx_config(directory: Path, port: int, gateway_ports: Sequence[int], *, has_cache: bool) -> str:
     """Return the documented nginx configuration with test ports and a test certificate, as a standalone file."""
-    block = re.search(r"```nginx\n(.*?)```", DEPLOYMENT_GUIDE.read_text(), re.DOTALL)
-    assert block is not None
+    text, cache_zone, cache_directives = re.findall(r"```nginx\n(.*?)```", DEPLOYMENT_GUIDE.read_text(), re.DOTALL)
+    if has_cache:
+        text = cache_zone + re.sub(r"proxy_buffering off;.*", lambda _: cache_directives, text)
     certificate = f"ssl_certificate {directory}/{CERTIFICATE}; ssl_certificate_key {directory}/key.pem;"
-    text = block[1]
     upstream = UPSTREAM_SERVERS.search(text)
     assert upstream is not None
     servers = "".join(f"server {LOOPBACK}:{gateway_port}{upstream['options']};" for gateway_port in gateway_ports)
@@ -43,15 +44,16 @@ def render_nginx_config(directory: Path, port: int, gateway_ports: Sequence[int]
         text = text.replace(before, after)
     temporary = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     paths = "".join(f"{name}_temp_path {directory}/{name};\n" for name in temporary)
+    user = "user root;" if os.geteuid() == 0 else ""  # The default user could not reach the cache directory.
     main_context = (
-        f"daemon off; pid {directory}/pid; error_log {directory}/error.log; worker_processes 1;\nevents {{}}\n"
+        f"{user} daemon off; pid {directory}/pid; error_log {directory}/error.log; worker_processes 1;\nevents {{}}\n"
     )
     access_log = f"log_format protocol $server_protocol; access_log {directory}/access.log protocol;"
     return f"{main_context}http {{\n{access_log}\n{paths}{text}}}\n"
 
 
 @contextlib.contextmanager
-def running_nginx(directory: Path, gateway_ports: Sequence[int]) -> Iterator[str]:
+def running_nginx(directory: Path, gateway_ports: Sequence[int], *, has_cache: bool = False) -> Iterator[str]:
     """Run nginx in front of gateways and yield its URL."""
     directory.mkdir()
     (port,) = free_ports(1)
@@ -72,7 +74,7 @@ def running_nginx(directory: Path, gateway_ports: Sequence[int]) -> Iterator[str
         capture_output=True,
     )
     config = directory / "nginx.conf"
-    config.write_text(render_nginx_config(directory, port, gateway_ports))
+    config.write_text(render_nginx_config(directory, port, gateway_ports, has_cache=has_cache))
     command = [find_program("nginx", "nginx-light"), "-p", str(directory), "-c", str(config)]
     child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
 

@@ -1,4 +1,4 @@
-"""ETag, Cache-Control, If-None-Match and the cursor (PROTOCOL 10). Pure: time and randomness are arguments."""
+"""ETag, Cache-Control, If-None-Match and the cursor (PROTOCOL 10). Pure: the time is an argument."""
 
 import re
 from collections.abc import Mapping
@@ -10,7 +10,8 @@ from durable_streams_cluster.streams import offsets
 CURSOR_EPOCH_MS = 1_728_432_000_000
 """2024-10-09T00:00:00Z, in Unix milliseconds."""
 CURSOR_INTERVAL_MS = 20_000
-MAX_JITTER_S = 3600
+POSITIONS_PER_INTERVAL = 10**8
+"""Number of cursor values in one interval. Cursors remain exact JavaScript numbers until the year 2081."""
 
 NO_STORE = b"no-store"
 VARY: Mapping[tuple[bool, bool], bytes] = {
@@ -100,25 +101,27 @@ def _can_change(page: Page, request: ReadRequest) -> bool:
     return page.up_to_date and request.live is ReadMode.CATCH_UP
 
 
-def cursor(request_cursor: str | None, wall_ms: int, jitter: float) -> str:
-    """Return the response cursor: the current time interval, or a value past the request's (PROTOCOL 10.1).
+def cursor(request_cursor: str | None, wall_ms: int, position: int = 0) -> str:
+    """Return the response cursor, which exceeds that of the request (PROTOCOL 10.1).
+
+    The protocol advances a cursor by a random amount. Readers would then never request the same URL again, so a cache
+    could not collapse their requests. This cursor depends only on the time interval and on the stream's position. All
+    readers that receive the same append therefore get the same cursor, whichever one they had before.
 
     Args:
         request_cursor: The ``cursor`` query parameter. A value that this server cannot have issued is ignored.
         wall_ms: Unix milliseconds.
-        jitter: A random number in [0, 1). If the request's cursor is not older than the current interval, it is
-            advanced by this fraction of an hour, and by at least one interval.
+        position: The byte position at which the response ends.
     """
-    current = _interval(wall_ms)
-    if request_cursor is None or _CURSOR.fullmatch(request_cursor) is None or int(request_cursor) < current:
+    current = _interval(wall_ms) * POSITIONS_PER_INTERVAL + position % POSITIONS_PER_INTERVAL
+    if request_cursor is None or _CURSOR.fullmatch(request_cursor) is None:
         return str(current)
-    seconds = 1 + int(jitter * MAX_JITTER_S)
-    return str(int(request_cursor) + max(1, seconds * 1000 // CURSOR_INTERVAL_MS))
+    return str(max(current, int(request_cursor) + 1))
 
 
 def advance_cursor(cursor: str, wall_ms: int) -> str:
     """Advance the cursor of an open connection to the current interval. The cursor never decreases."""
-    return str(max(int(cursor), _interval(wall_ms)))
+    return str(max(int(cursor), _interval(wall_ms) * POSITIONS_PER_INTERVAL))
 
 
 def _interval(wall_ms: int) -> int:

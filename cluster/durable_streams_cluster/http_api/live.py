@@ -130,10 +130,6 @@ class LiveReads:
         for reader in tuple(self._open_reads.values()):
             loop.call_later(RECONNECT_JITTER_S * self._rng.random(), reader.cancel)
 
-    def cursor(self, request_cursor: str | None) -> str:
-        """Return the response cursor for the request's cursor."""
-        return caching.cursor(request_cursor, self._clock.wall_ms(), self._rng.random())
-
     # ---------------------------------------------------------------------------------------------------- long-poll
 
     async def long_poll(self, path: str, request: ReadRequest, http_request: Request) -> Response | None:
@@ -164,8 +160,8 @@ class LiveReads:
             if needs_offsets(page):
                 await self._renderer.render(page)
                 self._budget.admit(page)  # Check again: many readers may have waited for this page.
-            cursor = self.cursor(request.cursor)
             wall_ms = self._clock.wall_ms()
+            cursor = caching.cursor(request.cursor, wall_ms, page.next.position)
             response = pages.response_head(page, request, wall_ms, cursor, cache_all_pages=self._cache_all_pages)
             if response.status == 200:
                 response.body = pages.content(page)
@@ -188,7 +184,8 @@ class LiveReads:
                     await asyncio.sleep(delay_s)
             headers.append(responses.CLOSED)
         else:
-            headers.append((b"stream-cursor", self.cursor(request.cursor).encode()))
+            cursor = caching.cursor(request.cursor, self._clock.wall_ms(), page.next.position)
+            headers.append((b"stream-cursor", cursor.encode()))
         return Response(204, headers)
 
     # ---------------------------------------------------------------------------------------------------------- SSE
@@ -213,7 +210,7 @@ class LiveReads:
             await send({"type": "http.response.start", "status": 200, "headers": _sse_headers(page, request)})
             reports_start = request.reports_start
             push = http_request.scope.get(PUSH_KEY)
-            cursor = self.cursor(request.cursor)
+            cursor = caching.cursor(request.cursor, self._clock.wall_ms())
             pusher = SsePusher(
                 push, self._budget, self._clock, self._metrics, cursor, wants_base64=request.wants_base64
             )

@@ -17,8 +17,6 @@ from tests.support.virtual_time_node import start_node
 pytestmark = pytest.mark.loop("virtual")
 
 EPOCH, INTERVAL = caching.CURSOR_EPOCH_MS, caching.CURSOR_INTERVAL_MS
-WALL_MS = st.integers(0, 4_102_444_800_000)
-JITTER = st.floats(0, 1, exclude_max=True)
 
 
 def page(**changes: object) -> Page:
@@ -41,50 +39,40 @@ def page(**changes: object) -> Page:
 # ------------------------------------------------------------------------------------------------------------- cursor
 
 
-def test_cursor_counts_intervals_since_epoch() -> None:
-    assert caching.cursor(None, EPOCH, 0.5) == "0"
-    assert caching.cursor(None, EPOCH + 19_999, 0.5) == "0"
-    assert caching.cursor(None, EPOCH + 20_000, 0.5) == "1"
-    assert caching.cursor("3", EPOCH + 5 * INTERVAL, 0.5) == "5"
-    assert caching.cursor(None, 0, 0.5) == "0", "a clock before the epoch must not cause an error"
+def test_cursor_consists_of_interval_and_position() -> None:
+    assert caching.cursor(None, EPOCH + 19_999) == "0"
+    assert caching.cursor(None, EPOCH + 20_000) == "100000000"
+    assert caching.cursor("3", EPOCH + 5 * INTERVAL, 42) == "500000042"
+    assert caching.cursor(None, 0) == "0", "a clock before the epoch must not cause an error"
 
 
-@given(st.integers(0, 10**14), WALL_MS, JITTER)
-def test_cursor_exceeds_request_cursor(request_cursor: int, wall_ms: int, jitter: float) -> None:
-    now = max(0, (wall_ms - EPOCH) // INTERVAL)
-    response_cursor = int(caching.cursor(str(request_cursor), wall_ms, jitter))
-    if request_cursor < now:
-        assert response_cursor == now
-    else:
-        assert request_cursor < response_cursor <= request_cursor + 3600 * 1000 // INTERVAL
-
-
-@given(st.lists(st.tuples(st.integers(-100_000, 100_000), JITTER), max_size=30))
-def test_echoed_cursor_never_repeats(steps: list[tuple[int, float]]) -> None:
-    """The cursor increases even if the wall clock jumps backwards."""
+@given(st.lists(st.tuples(st.integers(-100_000, 100_000), st.integers(0, 10**9)), max_size=30))
+def test_echoed_cursor_always_increases(steps: list[tuple[int, int]]) -> None:
+    """It does even if the wall clock jumps backwards, or the stream is replaced by a shorter one."""
     wall_ms, request_cursor, previous = EPOCH + 10**9, None, -1
-    for step_ms, jitter in steps:
+    for step_ms, position in steps:
         wall_ms += step_ms
-        request_cursor = caching.cursor(request_cursor, wall_ms, jitter)
+        request_cursor = caching.cursor(request_cursor, wall_ms, position)
         assert int(request_cursor) > previous
         previous = int(request_cursor)
 
 
-def test_very_large_cursor_still_increases() -> None:
-    request_cursor = "9" * 15
-    next_cursor = caching.cursor(request_cursor, EPOCH, 0.5)
-    assert int(request_cursor) < int(next_cursor) < int(caching.cursor(next_cursor, EPOCH, 0.5))
+def test_readers_with_different_cursors_meet_at_the_next_append() -> None:
+    wall_ms = EPOCH + 10**9
+    has_joined_earlier = caching.cursor(None, wall_ms - 3 * INTERVAL, 100)
+    has_just_joined = caching.cursor(None, wall_ms, 100)
+    has_timed_out = caching.cursor(has_just_joined, wall_ms, 100)
+    cursors = [None, has_joined_earlier, has_just_joined, has_timed_out]
+    assert len({caching.cursor(cursor, wall_ms, 105) for cursor in cursors}) == 1
+
+
+def test_cursor_is_an_exact_javascript_number_for_fifty_years() -> None:
+    assert int(caching.cursor(None, EPOCH + 50 * 366 * 86_400_000, 10**8 - 1)) < 2**53
 
 
 @pytest.mark.parametrize("request_cursor", ["", "-1", "x", "1.5", " 5", "5\n", "\u0665", "9" * 400, "0x10"])
 def test_ignores_malformed_cursor(request_cursor: str) -> None:
-    assert caching.cursor(request_cursor, EPOCH + 7 * INTERVAL, 0.5) == "7"
-
-
-@given(st.integers(0, 10**14), WALL_MS, JITTER)
-def test_cursor_jitter_is_at_most_one_hour(request_cursor: int, wall_ms: int, jitter: float) -> None:
-    lowest = int(caching.cursor(str(request_cursor), wall_ms, 0.0))
-    assert lowest <= int(caching.cursor(str(request_cursor), wall_ms, jitter)) <= lowest + 180
+    assert caching.cursor(request_cursor, EPOCH + 7 * INTERVAL) == "700000000"
 
 
 # --------------------------------------------------------------------------------------------------------------- ETag
@@ -211,8 +199,8 @@ def test_unshared_page_is_private() -> None:
 
 
 def test_connection_cursor_follows_clock_and_never_decreases() -> None:
-    assert caching.advance_cursor("7", EPOCH + 9 * INTERVAL) == "9"
-    assert caching.advance_cursor("12", EPOCH + 9 * INTERVAL) == "12"
+    assert caching.advance_cursor("7", EPOCH + 9 * INTERVAL) == "900000000"
+    assert caching.advance_cursor("1200000000", EPOCH + 9 * INTERVAL) == "1200000000"
 
 
 def test_empty_page_requires_revalidation() -> None:

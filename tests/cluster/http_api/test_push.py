@@ -135,14 +135,14 @@ async def test_each_reader_keeps_its_own_cursor() -> None:
     world = await start_node()
     await put(world, "s", "one")
     near = await open_sse(world, "s")
-    far = await start_request(world, f"GET {stream_url('s')}?offset=-1&live=sse&cursor=99999999")
+    far = await start_request(world, f"GET {stream_url('s')}?offset=-1&live=sse&cursor={10**15}")
     ahead = int(last_control_event(far)["streamCursor"])
-    assert ahead > 99999999 > int(last_control_event(near)["streamCursor"])
+    assert ahead > 10**15 > int(last_control_event(near)["streamCursor"])
     await post(world, "s", "two")
     await settle()
     assert (near.pushed, far.pushed) == (1, 1)
     assert int(last_control_event(far)["streamCursor"]) == ahead
-    assert int(last_control_event(near)["streamCursor"]) < 99999999
+    assert int(last_control_event(near)["streamCursor"]) < 10**15
     await disconnect_all(world, near, far)
 
 
