@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from zlib import crc32
 
@@ -25,12 +25,19 @@ WriteObserver = Callable[[int, WriteBatch], None]
 NORMAL_SYNC_S = (0.0003, 0.002)
 
 
+CACHED_KEYS = 16
+"""The size of a cold cache. It is so small that a key can be evicted before its reader has run."""
+LOAD_S = (0.0005, 0.02)
+"""Minimum and maximum duration of a load into the cache."""
+
+
 class SimKv(MemoryKv):
     """One process's view of its disk. Writes are visible immediately, before they are durable."""
 
     def __init__(self, disk: "NodeDisk") -> None:
         super().__init__()
         self._disk = disk
+        self._cached_keys: dict[bytes, None] = {}
         for batch in disk.batches:
             super().write(batch)
 
@@ -45,6 +52,14 @@ class SimKv(MemoryKv):
         disk.batches.append(batch)
         disk.unflushed_bytes += batch.size
         disk.on_written(self, batch)
+
+    def is_cached(self, family: ColumnFamily, key: bytes) -> bool:
+        return not self._disk.has_cold_cache or key in self._cached_keys
+
+    def load(self, family: ColumnFamily, keys: Sequence[bytes]) -> None:
+        self._cached_keys |= dict.fromkeys(keys)
+        while len(self._cached_keys) > CACHED_KEYS:
+            del self._cached_keys[next(iter(self._cached_keys))]
 
     def sync(self) -> int:
         raise AssertionError("fsync must go through SimDisk")
@@ -105,6 +120,8 @@ class NodeDisk:
         self.kv: SimKv | None = None
         self.sync_s = NORMAL_SYNC_S
         """Minimum and maximum duration of an fsync."""
+        self.has_cold_cache = False
+        """Whether keys must be loaded before they count as cached."""
         self.stalled = 0
         """Number of active faults that keep fsyncs from completing."""
         self.rejects_writes = False
@@ -203,6 +220,13 @@ class SimDisk:
             disk.flushing = True
             disk.flushes += 1
         self._submit(begin, end)
+
+    def load(self, keys: Sequence[bytes], done: DoneCallback) -> None:
+        def finish() -> None:
+            self._kv.load(ColumnFamily.DATA, keys)
+            done(None)
+
+        self._loop.call_later(self._disk.random.uniform(*LOAD_S), finish)
 
     def check_health(self, done: Callable[[SpaceReport | None, BaseException | None], None]) -> None:
         self._submit(lambda: None, lambda failure: done(None, failure))

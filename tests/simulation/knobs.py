@@ -91,6 +91,11 @@ def is_packing_seed(seed: int) -> bool:
     return number >= FIRST_PACKING_SEED and number % 3 != 2
 
 
+def is_cold_cache_seed(seed: int) -> bool:
+    """Return whether the stores of a seed must load their data before using it, as those of every fourth seed must."""
+    return seed % 4 == 3
+
+
 def is_bucket_seed(seed: int) -> bool:
     """Return whether a seed has a bucket, as half of the packing seeds do, except for the first ones."""
     number = seed % 1_000_000

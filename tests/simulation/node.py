@@ -55,7 +55,7 @@ from tests.cluster.features.yjs.inline_merger import InlineMerger
 from tests.simulation.access import AuthorizedStreams
 from tests.simulation.cold_tier.bucket import SimBucket
 from tests.simulation.disk import NodeDisk, SimDisk
-from tests.simulation.knobs import POLICIES, YJS_COMPACTION_BYTES
+from tests.simulation.knobs import POLICIES, YJS_COMPACTION_BYTES, is_cold_cache_seed
 from tests.simulation.loop import context_of
 from tests.simulation.network import SimTransport
 from tests.simulation.webhooks import SimWebhookClient
@@ -521,6 +521,7 @@ class Node:
         self.disk = NodeDisk(
             Random(random.getrandbits(62)), lambda number, batch: cluster.observer.on_write(self, batch)
         )
+        self.disk.has_cold_cache = is_cold_cache_seed(cluster.world.seed)
 
     @property
     def serving(self) -> NodeProcess | None:

@@ -193,9 +193,6 @@ class World:
         for cluster in self.clusters:
             await cluster.wait_for_membership()
         await self._check_writable()
-        if self.slow_replication:  # Retries after short timeouts would keep such a cluster overloaded.
-            for client in self.clients:
-                client.timeout_s = SETUP_TIMEOUT_S
         self.clients_enabled.set()
         await self.wait_until(
             lambda: self.acked >= self.min_acked,

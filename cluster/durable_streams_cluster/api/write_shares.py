@@ -13,11 +13,18 @@ from durable_streams_cluster.streams.commands import Append, WriteCommand, estim
 class WriteShares:
     """A filter in front of admission control, which keeps one principal from using up its limits."""
 
-    def __init__(self, limits: Limits, registry: LimitRegistry, submit: Callable[[WriteCommand], WriteFuture]) -> None:
+    def __init__(
+        self,
+        limits: Limits,
+        registry: LimitRegistry,
+        submit: Callable[[WriteCommand], WriteFuture],
+        queue_limit: Callable[[], int | None] = lambda: None,
+    ) -> None:
+        """Create the filter. ``queue_limit`` returns the lower limit on the number of writes under overload, if any."""
+        self._queue_limit = queue_limit
+        self._max_writes = limits.max_pending_proposals
         self._submit = submit
         self._bytes = FairCapacity(Limit.WRITE_BYTES, limits.max_inflight_bytes, registry)
-        self._min_cost_bytes = limits.max_inflight_bytes // limits.max_pending_proposals
-        """The least that a write is charged, so that a share of the bytes is also a share of the number of writes."""
         max_heartbeats = (URGENT_HEADROOM - 1) * limits.max_pending_proposals
         self._heartbeats = FairCapacity(Limit.HEARTBEATS, max_heartbeats, registry)
 
@@ -29,7 +36,9 @@ class WriteShares:
         if type(command) is not Append and validate_write_command(command).is_urgent(command):
             capacity, cost = self._heartbeats, 1
         else:
-            capacity, cost = self._bytes, max(estimate_size(command), self._min_cost_bytes)
+            # With this minimum cost, a share of the bytes is also a share of the number of writes.
+            min_cost = self._bytes.capacity // min(self._queue_limit() or self._max_writes, self._max_writes)
+            capacity, cost = self._bytes, max(estimate_size(command), min_cost)
         capacity.reserve(principal, cost)
         try:
             future = self._submit(command)

@@ -4,7 +4,7 @@ from durable_streams_cluster.cold_tier.ownership import PrefixOwner
 from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.raft import DiskPressure
-from durable_streams_cluster.service.packer import Pacer, StreamSelector
+from durable_streams_cluster.service.packer import StreamSelector
 from durable_streams_cluster.streams import offloading, packing
 
 MAX_WAIT_S = 3600.0
@@ -16,21 +16,19 @@ MAX_BLOCKS_PER_TURN = 64
 class Offloader:
     """The feeder of the uploader. It adds the due blocks of a stream together, so that one request can read them."""
 
-    def __init__(
-        self, group: GroupHandle, owner: PrefixOwner, selector: StreamSelector, uploader: Uploader, pacer: Pacer
-    ) -> None:
+    def __init__(self, group: GroupHandle, owner: PrefixOwner, selector: StreamSelector, uploader: Uploader) -> None:
         self._group = group
         self._owner = owner
         self._selector = selector
         self._uploader = uploader
-        self._pacer = pacer
 
     async def run_round(self) -> None:
         """Offload successive batches of streams, until a batch has nothing to offload or has a failure."""
         await self._owner.check_url()  # Do not build objects that cannot be uploaded.
         has_progress = True
         while has_progress and self._group.is_writable_leader:
-            paths, results = await self._pacer.run(self._selector.next_batch()), []
+            paths = await self._selector.next_batch()
+            results = []
             for path in paths:
                 with self._group.supervisor.report_errors("offloader", path=path):
                     results.append(await self._offload(path))
@@ -43,6 +41,7 @@ class Offloader:
 
     async def _offload(self, path: str) -> bool:
         for count in range(MAX_BLOCKS_PER_TURN):
+            await self._selector.prefetch(path, self._uploader.next_start)
             if not await self._uploader.add(self._collect(path)):
                 return count > 0
         self._selector.unfinished.append(path)

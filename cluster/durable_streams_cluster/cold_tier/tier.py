@@ -18,6 +18,7 @@ from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.packer import Pacer, StreamSelector
 from durable_streams_cluster.storage.bucket import Bucket, BucketRefused, check_access
 from durable_streams_cluster.streams.objects import BucketState
+from durable_streams_cluster.streams.task_index import TaskIndex
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Task
 from durable_streams_proto.v1.peer_pb2 import BucketStatus
@@ -72,8 +73,8 @@ class ColdTier:
             "bucket-purge": sweeper.finish_purge,
         }
         if config.pack_after_s is not None:
-            selector = StreamSelector(group, config.policies, config.pack_after_s, pacer)
-            self.leader_tasks["offloader"] = Offloader(group, owner, selector, uploader, pacer).run_round
+            selector = StreamSelector(group, config.policies, config.pack_after_s, pacer, TaskIndex.LOCAL)
+            self.leader_tasks["offloader"] = Offloader(group, owner, selector, uploader).run_round
 
     async def check_access(self) -> None:
         """Raise ConfigError if the bucket does not exist or rejects the credentials. Tolerate an outage."""

@@ -22,6 +22,7 @@ from durable_streams_cluster.common.errors import (
 from durable_streams_cluster.common.limits import MAX_INFLIGHT_BYTES, URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
+from durable_streams_cluster.driver.load_shedding import LoadShedder
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
@@ -83,6 +84,7 @@ class Admission:
         pending_writes: Number of admitted, unresolved writes.
         inflight_bytes: Their total size.
         is_stalled: Whether the store currently rejects writes.
+        shedder: The lower limit on proposed writes under overload.
     """
 
     def __init__(self, limits: Limits, space: DiskSpace, replica: NodeReplica, registry: LimitRegistry) -> None:
@@ -93,10 +95,16 @@ class Admission:
         self.pending_writes = 0
         self.inflight_bytes = 0
         self.is_stalled = False
+        self.shedder = LoadShedder()
+        registry.register(Limit.WRITE_QUEUE, self._measure_queue)
         registry.register(Limit.WRITES, lambda: Usage(self.pending_writes, limits.max_pending_proposals))
         registry.register(Limit.WRITE_BYTES, lambda: Usage(self.inflight_bytes, limits.max_inflight_bytes))
         registry.register(Limit.LEADER_WRITE_BYTES, lambda: Usage(replica.proposer.unapplied_bytes, MAX_INFLIGHT_BYTES))
         registry.register(Limit.WRITE_STALL, lambda: Usage(self.is_stalled, 1))
+
+    def _measure_queue(self) -> Usage:
+        queue_limit = self.shedder.queue_limit
+        return Usage(0, 0) if queue_limit is None else Usage(self._replica.queued_writes, queue_limit)
 
     def admit(self, command: Command, size: int) -> Command:
         """Count a local write against the limits, and return the command to propose.
@@ -125,6 +133,9 @@ class Admission:
             is_urgent(command) and self.pending_writes < URGENT_HEADROOM * max_pending
         ):
             raise Overloaded(Limit.WRITES)
+        queue_limit = self.shedder.queue_limit
+        if queue_limit is not None and self._replica.queued_writes >= queue_limit and not is_urgent(command):
+            raise Overloaded(Limit.WRITE_QUEUE)
         admitted = self._admit_to_disk(command, size)
         if admitted is None:
             raise StorageFull(DISK_FULL_MESSAGE)

@@ -7,16 +7,21 @@ runs health checks and reclaims space.
 import asyncio
 import queue
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from durable_streams_cluster.driver.disk_space import DiskSpace
 from durable_streams_cluster.driver.wall_clock import NodeClock
-from durable_streams_cluster.storage.kv import Kv, SpaceReport
+from durable_streams_cluster.storage.kv import ColumnFamily, Kv, SpaceReport
 from durable_streams_cluster.telemetry.metrics import Metrics
 
 _DoneCallback = Callable[[BaseException | None], None]
 _HealthCallback = Callable[[SpaceReport | None, BaseException | None], None]
+_TaskQueue = queue.SimpleQueue[tuple[Callable[[], object], _DoneCallback] | None]
+
+READER_THREADS = 16
+"""Number of threads that load data into the cache. At 1 ms per read, they can do 16,000 reads per second."""
 
 
 class Disk:
@@ -28,9 +33,11 @@ class Disk:
     def __init__(self, kv: Kv, loop: asyncio.AbstractEventLoop) -> None:
         self._kv = kv
         self._loop = loop
-        self._tasks: queue.SimpleQueue[tuple[Callable[[], object], _DoneCallback] | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
+        self._tasks: _TaskQueue = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._run, args=(self._tasks,), name="disk", daemon=True)
         self._thread.start()
+        self._loads: _TaskQueue = queue.SimpleQueue()
+        self._readers: list[threading.Thread] = []
 
     def sync(self, done: _DoneCallback, *, then_flush: bool = False, after: Callable[[], None] | None = None) -> None:
         """Make all earlier writes durable, then optionally flush the memtables and run ``after``."""
@@ -53,21 +60,34 @@ class Disk:
 
         self._tasks.put((check, lambda failure: done(measured[0], failure)))
 
+    def load(self, keys: Sequence[bytes], done: _DoneCallback) -> None:
+        """Load keys of the DATA column family into the cache, concurrently with the other work."""
+        if len(self._readers) < READER_THREADS:
+            reader = threading.Thread(target=self._run, args=(self._loads,), name="reader", daemon=True)
+            reader.start()
+            self._readers.append(reader)
+        self._loads.put((partial(self._kv.load, ColumnFamily.DATA, keys), done))
+
     def reclaim(self, done: _DoneCallback) -> None:
         """Reclaim disk space, concurrently with the other work."""
         # Compaction must not delay syncs, so each run gets its own thread. Runs are seconds apart.
         threading.Thread(target=self._call, args=(self._kv.reclaim, done), name="reclaim", daemon=True).start()
 
     def close(self, timeout_s: float = 5.0) -> bool:
-        """End the thread after the queued work, blocking for at most ``timeout_s``.
+        """End the threads after the queued work, blocking for at most ``timeout_s``.
 
         Returns:
-            Whether the thread ended. If not, a hung sync holds the store. The caller must then leave the store open and
-            exit the process, which does not wait for this thread.
+            Whether the threads ended. If not, a hung call holds the store. The caller must then leave the store open
+            and exit the process, which does not wait for these threads.
         """
         self._tasks.put(None)
-        self._thread.join(timeout_s)
-        return not self._thread.is_alive()
+        for _ in self._readers:
+            self._loads.put(None)
+        threads = [self._thread, *self._readers]
+        deadline_s = time.monotonic() + timeout_s
+        for thread in threads:
+            thread.join(max(0, deadline_s - time.monotonic()))
+        return not any(thread.is_alive() for thread in threads)
 
     def close_store(self, timeout_s: float = 10.0) -> bool:
         """Close the store, blocking for at most ``timeout_s``. Call this after ``close``.
@@ -93,8 +113,8 @@ class Disk:
             raise failures[0]
         return not thread.is_alive()
 
-    def _run(self) -> None:
-        while (task := self._tasks.get()) is not None:
+    def _run(self, tasks: _TaskQueue) -> None:
+        while (task := tasks.get()) is not None:
             self._call(*task)
 
     def _call(self, work: Callable[[], object], done: _DoneCallback) -> None:

@@ -33,6 +33,7 @@ class GroupHandle:
     Attributes:
         view: The committed state on this node. It can be stale unless the caller has awaited ``read_barrier``.
         notifier: Reports which streams changed in ``view``.
+        prefetcher: Loads data before ``view`` reads it.
         supervisor: Handles the errors of background work.
         metrics: The metrics of this node.
         is_awaiting_slots: Whether the group is a shard that may not serve yet. It then refuses reads and every command
@@ -54,6 +55,7 @@ class GroupHandle:
     ) -> None:
         self.view = replica.store.committed
         self.notifier = ready_loop.notifier
+        self.prefetcher = ready_loop.prefetcher
         self.supervisor = supervisor
         self.metrics = metrics
         self.is_awaiting_slots = False
@@ -135,6 +137,10 @@ class GroupHandle:
     def release(self, size: int) -> None:
         """Undo one ``reserve`` of ``size`` bytes."""
         self._admission.release(size)
+
+    def queue_limit(self) -> int | None:
+        """Return the number of proposed writes from which overload rejects further ones, or None without overload."""
+        return self._admission.shedder.queue_limit
 
     @property
     def is_leader(self) -> bool:

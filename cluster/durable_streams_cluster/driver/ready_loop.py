@@ -18,6 +18,7 @@ from durable_streams_cluster.driver.admission import Admission, NodeEffects, Nod
 from durable_streams_cluster.driver.disk_io import Disk, StorageMaintenance, SyncScheduler
 from durable_streams_cluster.driver.disk_space import DiskSpace
 from durable_streams_cluster.driver.event_logging import log_event
+from durable_streams_cluster.driver.prefetcher import Prefetcher
 from durable_streams_cluster.driver.scheduler import StepScheduler
 from durable_streams_cluster.driver.wall_clock import NodeClock
 from durable_streams_cluster.driver.write_tracing import WriteTracer
@@ -98,6 +99,7 @@ class ReadyLoop:
             kv=kv, disk=disk, clock=clock, metrics=metrics, on_synced=self._on_synced, on_error=self.fail
         )
         self._maintenance = StorageMaintenance(kv=kv, disk=disk, space=space, on_error=self.fail)
+        self.prefetcher = Prefetcher(kv, disk, replica.store.committed, self.schedule_step)
         self._listeners: list[Callable[[ReplicaEvent], None]] = []
         self._hooks: LeaderHooks | None = None
         """Set only while the loop runs: after ``start`` and before ``stop``."""
@@ -261,7 +263,11 @@ class ReadyLoop:
         self._metrics.step_started_ns = self._metrics.monotonic_ns()
         try:
             effects = self._replica.step(
-                self._clock.now(), admission=self._admission, prepare=hooks.prepare, syncing=self._syncs.in_flight
+                self._clock.now(),
+                admission=self._admission,
+                prepare=hooks.prepare,
+                count_ready=self.prefetcher.count_ready,
+                syncing=self._syncs.in_flight,
             )
             if self._tracer is not None:
                 self._tracer.after_step()
@@ -302,6 +308,9 @@ class ReadyLoop:
             self._syncs.request(effects.ready_seq)
         self._sync_if_due()
         self._dispatch(effects, hooks)
+        if effects.completions:
+            now_ms = self._metrics.step_started_ns // 1_000_000
+            self._admission.shedder.on_round(now_ms, len(effects.completions), self._replica.queued_writes)
         if effects.completions and effects.must_sync:
             # Let the event loop poll first. That releases the GIL, so the disk thread can start the fsync.
             self._loop.call_soon(self._complete, effects.completions)

@@ -5,7 +5,7 @@ from typing import Generic
 
 from durable_streams_cluster.raft import Entry, EntryKind
 from durable_streams_cluster.raft.membership import decode
-from durable_streams_cluster.replica.effects import Effects
+from durable_streams_cluster.replica.effects import CountReady, Effects
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied, FeatureLevels
 from durable_streams_cluster.replica.proposals import ProposalQueue, W
 from durable_streams_cluster.replica.sessions import Sessions
@@ -44,17 +44,18 @@ class Applier(Generic[W]):
         self._proposals = proposals
         self.sessions = Sessions(store.sessions(), store.applied.evicted_session_index)
         self.hashes = StateHasher()
+        self._prefetched_index = 0
 
     def reset(self, sessions: dict[int, Session], evicted_session_index: int) -> None:
         """Reset the sessions and hashes after a snapshot has replaced the state."""
         self.sessions = Sessions(sessions, evicted_session_index)
         self.hashes = StateHasher()
 
-    def apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> int:
-        """Apply entries in order until the batch is full, and stage the new applied index.
+    def apply(self, effects: Effects[W], entries: tuple[Entry, ...], count_ready: CountReady) -> int:
+        """Apply entries in order until the batch is full or one must wait for the disk, and stage the applied index.
 
         Returns:
-            The number of entries applied, which is at least one.
+            The number of entries applied.
 
         Raises:
             CorruptData: An entry cannot be decoded.
@@ -64,17 +65,24 @@ class Applier(Generic[W]):
         for entry in entries:
             if entry.feature_level > self._levels.supported:
                 self._levels.check(entry.feature_level, f"log entry {entry.index}")
+            proposals = decode_proposals(entry.data) if entry.kind is EntryKind.COMMANDS else []
+            if count_ready(proposals) is not None:
+                self._prefetch(entries[applied_count + 1 :], count_ready)
+                effects.waits_for_disk = True
+                break
             if entry.feature_level > self._levels.applied:
                 self._levels.applied = entry.feature_level
                 effects.events.append(FeatureLevelApplied(entry.feature_level))
             if entry.kind is EntryKind.COMMANDS:
-                expensive_count += self._apply_commands(effects, entry)
+                expensive_count += self._apply_commands(effects, entry, proposals)
             elif entry.kind is EntryKind.MEMBERSHIP:
                 self._store.stage_membership(effects.batch, decode(entry.data))
             self.hashes.finish_entry(entry.index)
             applied_count += 1
             if len(effects.batch.ops) > MAX_KEYS_PER_STEP or expensive_count >= MAX_EXPENSIVE_COMMANDS_PER_STEP:
                 break
+        if not applied_count:
+            return 0
         newest = entries[applied_count - 1]
         self._store.finish(
             effects.batch,
@@ -88,11 +96,19 @@ class Applier(Generic[W]):
         effects.appended = self._store.staged_records
         return applied_count
 
-    def _apply_commands(self, effects: Effects[W], entry: Entry) -> int:
+    def _prefetch(self, entries: tuple[Entry, ...], count_ready: CountReady) -> None:
+        """Start the loads of later entries, so that they run concurrently."""
+        for entry in entries:
+            is_supported = entry.feature_level <= self._levels.supported
+            if entry.index > self._prefetched_index and entry.kind is EntryKind.COMMANDS and is_supported:
+                self._prefetched_index = entry.index
+                count_ready(decode_proposals(entry.data))
+
+    def _apply_commands(self, effects: Effects[W], entry: Entry, proposals: list[Proposal]) -> int:
         """Apply an entry's commands, and return how many of them may have walked a fork chain."""
         expensive_count = 0
         store, stamp = self._store, Stamp(entry.cluster_ms, entry.wall_ms)
-        proposals = self.sessions.deduplicate(decode_proposals(entry.data), entry.index)
+        proposals = self.sessions.deduplicate(proposals, entry.index)
         proposals, fenced = self.sessions.fence(proposals)
         outcomes: list[Outcome | RetryableRejection] = []
         entry_writes: list[Write] = []

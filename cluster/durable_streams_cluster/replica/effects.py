@@ -1,5 +1,6 @@
 """The output of a replica step, as plain data for the caller to execute."""
 
+from collections.abc import Callable, Iterable
 from typing import Generic, TypeAlias
 
 import msgspec
@@ -14,6 +15,7 @@ from durable_streams_cluster.replica.proposals import W
 from durable_streams_cluster.replica.read_barrier import R
 from durable_streams_cluster.replica.snapshots import SnapshotInstalled, SnapshotSent
 from durable_streams_cluster.replica.state_hash import HashMismatch
+from durable_streams_cluster.storage.codecs import Proposal
 from durable_streams_cluster.storage.kv import WriteBatch
 from durable_streams_cluster.streams.outcomes import Outcome, RetryableRejection
 
@@ -46,6 +48,13 @@ class Abandoned(msgspec.Struct, Generic[W, R], kw_only=True):
     reads: list[R]
 
 
+CountReady = Callable[[Iterable[Proposal]], int | None]
+"""Returns how many commands precede the first one that would wait for the disk, or None if there is no such command.
+
+It also starts to load the data of all such commands, and a step follows when a load ends.
+"""
+
+
 class Effects(msgspec.Struct, Generic[W]):
     """The work that one step requires. The package docstring gives the order in which to execute it."""
 
@@ -69,6 +78,8 @@ class Effects(msgspec.Struct, Generic[W]):
     """Paths of the streams whose readers must be notified."""
     listing_changes: list[str] = []
     """Paths of the streams that were created or deleted."""
+    waits_for_disk: bool = False
+    """Whether a committed entry was not applied because ``CountReady`` has held it back."""
     metadata_changes: list[tuple[str, str]] = []
     """The path and the user metadata of each command that may have stored user metadata."""
     appended: AppendedRecords = {}

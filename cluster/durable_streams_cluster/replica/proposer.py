@@ -8,6 +8,7 @@ from durable_streams_cluster.common.ids import Index, Term
 from durable_streams_cluster.common.limits import MAX_ENTRY_BYTES, MAX_INFLIGHT_BYTES, URGENT_HEADROOM
 from durable_streams_cluster.raft import EntryKind, RaftCore
 from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
+from durable_streams_cluster.replica.effects import CountReady
 from durable_streams_cluster.replica.feature_level import MIN_FEATURE_LEVEL, FeatureLevels
 from durable_streams_cluster.replica.forwarding import ForwardSequencer, reject_as_non_leader
 from durable_streams_cluster.replica.messages import ForwardedBatch, ForwardRejection, RejectReason
@@ -138,11 +139,14 @@ class Proposer(Generic[W]):
         delay_ms = max(0, self._appended_ms + MAX_BATCH_DELAY_MS - monotonic_ms)
         return delay_ms if delay_ms or syncing else None
 
-    def append(self, now: Now, prepare: Prepare, *, syncing: bool) -> int:
+    def append(self, now: Now, prepare: Prepare, count_ready: CountReady, *, syncing: bool) -> int:
         """Append the queued local and forwarded writes, or delay them for a larger batch.
 
         Local writes stay queued while too many bytes are unapplied (backpressure). Without a quorum, they then time out
         as certainly not stored, which frees their share of the admission limits.
+
+        Forwarded writes stay queued from the first one whose stream is being loaded from disk. A local write has
+        waited for that before it was proposed.
 
         With a distant quorum, rounds overlap: writes wait at most ``MAX_BATCH_DELAY_MS`` for the entry in flight. While
         the local disk is still ``syncing`` that entry, they keep waiting, since another entry could only queue for the
@@ -161,16 +165,24 @@ class Proposer(Generic[W]):
                 self._is_throttled = True
                 break
             self._append_batch([pending.proposal for pending in local.take(MAX_ENTRY_BYTES)], now, prepare)
-        while self._forwarded:
+        if self._forwarded:
+            self._append_forwarded(now, prepare, count_ready)
+        return 0
+
+    def _append_forwarded(self, now: Now, prepare: Prepare, count_ready: CountReady) -> None:
+        remaining = count_ready(proposal for proposal, _ in self._forwarded)
+        if remaining is None:
+            remaining = len(self._forwarded)
+        while remaining:
             batch: list[Proposal] = []
             batch_bytes = 0
-            while self._forwarded and (not batch or batch_bytes + self._forwarded[0][1] <= MAX_ENTRY_BYTES):
+            while remaining and (not batch or batch_bytes + self._forwarded[0][1] <= MAX_ENTRY_BYTES):
                 proposal, size = self._forwarded.popleft()
+                remaining -= 1
                 batch.append(proposal)
                 batch_bytes += size
                 self.unapplied_bytes -= size  # Counted per entry from here on.
             self._append_batch(batch, now, prepare)
-        return 0
 
     def _append_batch(self, proposals: list[Proposal], now: Now, prepare: Prepare) -> None:
         """Append the writes as one entry, or as several if that would take too long to apply."""

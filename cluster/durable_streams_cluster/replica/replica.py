@@ -29,7 +29,7 @@ from durable_streams_cluster.replica.cluster_time import ClusterTime, Now
 from durable_streams_cluster.replica.conf_change import ConfChangeQueue, MembershipApplied
 from durable_streams_cluster.replica.consistency_check import ConsistencyChecker
 from durable_streams_cluster.replica.durability_gate import DurabilityGate
-from durable_streams_cluster.replica.effects import Abandoned, Effects, RemoteRead
+from durable_streams_cluster.replica.effects import Abandoned, CountReady, Effects, RemoteRead
 from durable_streams_cluster.replica.feature_level import FeatureLevelApplied, FeatureLevels
 from durable_streams_cluster.replica.follower_admission import FollowerAdmission
 from durable_streams_cluster.replica.forwarding import ProposalForwarder
@@ -149,6 +149,11 @@ class Replica(Generic[W, R]):
     def pending(self) -> int:
         """The number of unresolved local writes and reads."""
         return len(self._proposals) + len(self._barriers)
+
+    @property
+    def queued_writes(self) -> int:
+        """The number of unresolved local writes."""
+        return len(self._proposals)
 
     @property
     def has_unsent_writes(self) -> bool:
@@ -293,13 +298,22 @@ class Replica(Generic[W, R]):
 
     # Steps
 
-    def step(self, now: Now, *, admission: AdmissionPolicy, prepare: Prepare, syncing: bool = False) -> Effects[W]:
+    def step(
+        self,
+        now: Now,
+        *,
+        admission: AdmissionPolicy,
+        prepare: Prepare,
+        count_ready: CountReady = lambda _proposals: None,
+        syncing: bool = False,
+    ) -> Effects[W]:
         """Process all queued input, append or forward writes, and apply committed entries.
 
         Args:
             now: The current time.
             admission: Decides which of the peers' writes this node accepts.
             prepare: Expands each command that this node appends as the leader.
+            count_ready: Holds back commands until the data that they read is in the store's cache.
             syncing: Whether a sync is in flight.
         """
         core = self.core
@@ -307,7 +321,7 @@ class Replica(Generic[W, R]):
         deferred, snapshot = self._deferred, self._snapshots.complete
         if deferred:
             self._deferred, snapshot = (), None
-            self._apply(effects, deferred)
+            self._apply(effects, deferred, count_ready)
         elif snapshot is not None:
             self._snapshots.complete = None
             meta = SnapshotMeta(snapshot.last, snapshot.membership or self.identity.initial_membership)
@@ -323,12 +337,12 @@ class Replica(Generic[W, R]):
                 for request in self._forwarder.take_messages():
                     effects.outbox.append(Envelope(leader, request))
         elif core.may_propose:
-            self._step_leader(effects, now, prepare, syncing=syncing)
+            self._step_leader(effects, now, prepare, count_ready, syncing=syncing)
         ready = core.ready()
         if snapshot is not None:
             self._install(effects, ready, snapshot, now)
         if ready is not None:
-            self._handle_ready(effects, ready, can_apply=not deferred)
+            self._handle_ready(effects, ready, count_ready, can_apply=not deferred)
         if (is_read_only := self.store.applied.group.write_mode is not WRITABLE) != self.time.is_paused:
             self.time.set_paused(is_read_only, now)
         if self._applier.hashes.has_pending:
@@ -338,7 +352,8 @@ class Replica(Generic[W, R]):
         effects.outbox += self._gate.take_released()
         has_snapshot_work = self._snapshots.advance(effects)
         can_send = self.proposer.has_more if is_leader else leader is not None and self._forwarder.has_more
-        has_more = core.log.has_entries_to_apply or self.conf_changes.has_more or has_snapshot_work
+        can_apply = core.log.has_entries_to_apply and not effects.waits_for_disk
+        has_more = can_apply or self.conf_changes.has_more or has_snapshot_work
         effects.has_more = has_more or can_send or bool(self._deferred)
         return effects
 
@@ -406,13 +421,15 @@ class Replica(Generic[W, R]):
             case _:
                 self.core.step(sender, message)
 
-    def _step_leader(self, effects: Effects[W], now: Now, prepare: Prepare, *, syncing: bool) -> None:
+    def _step_leader(
+        self, effects: Effects[W], now: Now, prepare: Prepare, count_ready: CountReady, *, syncing: bool
+    ) -> None:
         cluster_ms = self.proposer.begin_step(now, record_time=self._must_record_time)
         self._must_record_time = False
         self.conf_changes.step(cluster_ms, now)
         for request_id, _ in self._barriers.start_requests():
             self.core.read_index(ReadContext(None, request_id))
-        effects.batch_delay_ms = self.proposer.append(now, prepare, syncing=syncing)
+        effects.batch_delay_ms = self.proposer.append(now, prepare, count_ready, syncing=syncing)
 
     def _install(self, effects: Effects[W], ready: Ready | None, snapshot: ReceivedSnapshot, now: Now) -> None:
         """Switch to a received snapshot if the core accepted it. Nothing else is applied in that step."""
@@ -438,7 +455,7 @@ class Replica(Generic[W, R]):
             effects.events.append(MembershipApplied(snapshot.membership))
         self._gate.hold(ready.ready_seq, [ack])
 
-    def _handle_ready(self, effects: Effects[W], ready: Ready, *, can_apply: bool) -> None:
+    def _handle_ready(self, effects: Effects[W], ready: Ready, count_ready: CountReady, *, can_apply: bool) -> None:
         if ready.must_sync:
             self.log.stage(effects.batch, ready)
             effects.must_sync = True
@@ -462,7 +479,7 @@ class Replica(Generic[W, R]):
             # Deleting a stream that the deferred entries created would leave some of its keys in this batch.
             self.core.requeue_unapplied()
         elif ready.committed and ready.snapshot is None:
-            self._apply(effects, ready.committed)
+            self._apply(effects, ready.committed, count_ready)
         if not self.core.is_leader and not self.core.log.has_entries_to_apply:
             self.conf_changes.reset()  # Only after applying: a leader may have just applied its own removal.
         if self._compact_before > self.log.first:
@@ -481,16 +498,17 @@ class Replica(Generic[W, R]):
         else:
             effects.outbox.append(Envelope(context.requester, ReadIndexResponse(context.request_id, index)))
 
-    def _apply(self, effects: Effects[W], entries: tuple[Entry, ...]) -> None:
-        applied_count = self._applier.apply(effects, entries)
+    def _apply(self, effects: Effects[W], entries: tuple[Entry, ...], count_ready: CountReady) -> None:
+        applied_count = self._applier.apply(effects, entries, count_ready)
         for entry in entries[:applied_count]:
             if entry.kind is EntryKind.MEMBERSHIP:
                 applied = MembershipApplied(decode(entry.data))
                 effects.events.append(applied)
                 self.conf_changes.on_applied(EntryId(entry.term, entry.index), applied.membership)
-        newest = entries[applied_count - 1].index
-        self.core.applied(newest)
-        self.proposer.on_applied(newest)
+        if applied_count:
+            newest = entries[applied_count - 1].index
+            self.core.applied(newest)
+            self.proposer.on_applied(newest)
         if applied_count < len(entries):
             self.core.requeue_unapplied()
 

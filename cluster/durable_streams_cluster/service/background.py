@@ -13,6 +13,7 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.scan import ProposalLimiter
+from durable_streams_cluster.storage.prefetch import plan_stream
 from durable_streams_cluster.storage.stream_reader import ExpiryEntry
 from durable_streams_cluster.streams.commands import RescheduleExpiry
 from durable_streams_cluster.telemetry.supervisor import Task
@@ -131,6 +132,7 @@ class BackgroundTasks:
             )
             may_have_more = len(entries) == EXPIRY_ENTRIES_PER_ROUND
             self._expiry_cursors[is_wall_clock] = entries[-1] if may_have_more else None
+            await self._group.prefetcher.load_all(plan_stream(self._group.view, entry.path) for entry in entries)
             for entry in entries:
                 await proposals.add(self._expire_or_reschedule(entry))
         await proposals.drain()

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import StorageError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
-from durable_streams_cluster.streams.commands import WriteCommand
+from durable_streams_cluster.streams.commands import Create, WriteCommand
 
 
 class DeferredWrites:
@@ -20,6 +20,10 @@ class DeferredWrites:
         self._group = group
         self.last_by_path: dict[str, asyncio.Task[Unavailable | None]] = {}
         """For each path with deferred writes, the task of the most recent one."""
+
+    def holds_back(self, command: WriteCommand) -> bool:
+        """Return whether a deferred write must precede the command."""
+        return any(path in self.last_by_path for path in _ordered_paths(command))
 
     def defer(
         self,
@@ -37,7 +41,9 @@ class DeferredWrites:
             ClusterError: Admission control rejects the write.
         """
         self._group.reserve(command, size)
-        future, previous = WriteFuture(), self.last_by_path.get(command.path)
+        future = WriteFuture()
+        paths = _ordered_paths(command)
+        earlier_tasks = [self.last_by_path[path] for path in paths if path in self.last_by_path]
 
         async def run() -> Unavailable | None:
             outage = None
@@ -45,7 +51,8 @@ class DeferredWrites:
                 try:
                     prepared = await prepare() if prepare is not None else command
                 finally:
-                    outage = await previous if previous is not None else None
+                    for earlier in earlier_tasks:
+                        outage = await earlier or outage
                     self._group.release(size)  # Submitting reserves this memory again.
                 if outage is None:
                     submit(prepared, size).add_done_callback(future.set_result)
@@ -58,9 +65,17 @@ class DeferredWrites:
                 future.set_result(error)
             except Exception as error:
                 future.set_result(error)
-            if self.last_by_path[command.path] is asyncio.current_task():
-                del self.last_by_path[command.path]
+            for path in paths:
+                if self.last_by_path[path] is asyncio.current_task():
+                    del self.last_by_path[path]
             return outage
 
-        self.last_by_path[command.path] = asyncio.ensure_future(run())
+        self.last_by_path |= dict.fromkeys(paths, asyncio.ensure_future(run()))
         return future
+
+
+def _ordered_paths(command: WriteCommand) -> list[str]:
+    """Return the paths among whose writes a command keeps its place. A fork depends on the writes to its source."""
+    if type(command) is Create and command.fork is not None and command.fork.source != command.path:
+        return [command.path, command.fork.source]
+    return [command.path]

@@ -45,7 +45,7 @@ from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageError, Unavailable
-from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
+from durable_streams_cluster.common.limits import KIB, MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
@@ -80,7 +80,15 @@ from durable_streams_cluster.service.unpin_outbox import UnpinOutbox
 from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.codecs import Session
-from durable_streams_cluster.storage.stream_reader import BlockMissing
+from durable_streams_cluster.storage.prefetch import (
+    Plan,
+    plan_command,
+    plan_data,
+    plan_listing,
+    plan_range,
+    plan_stream,
+)
+from durable_streams_cluster.storage.stream_reader import BlockMissing, StreamReader
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.blocks import MAX_BLOCK_MEMORY_BYTES
 from durable_streams_cluster.streams.commands import (
@@ -119,6 +127,9 @@ FIRST_SLICE_RECORDS = 64
 MAX_PAGE_APPENDS = 50_000
 """Number of appends after which a page takes no further record. Encoding a page costs time for each append."""
 
+SEARCH_PREFETCH_BYTES = 256 * KIB
+"""The data that is loaded from disk before a search that goes backward from a position."""
+
 CRLF_WAIT_S = 1.0
 """Time limit for fetching the byte before a page that starts with LF from another shard, to check for CR."""
 
@@ -134,6 +145,8 @@ _Stage = Callable[[WriteCommand, int], WriteFuture]
 
 _PendingPage = Callable[[], Awaitable[Page | None]]
 """A page that cannot be built at once. The result is None if its records are removed before the build ends."""
+_PendingRead = Callable[[], Awaitable[Page | ReadRejected | None]]
+"""The same for a read whose offset has not been checked yet."""
 
 
 class LocalStreamService:
@@ -162,6 +175,8 @@ class LocalStreamService:
         self.leases = LeaseManager(group)
         self.expiry = ExpiryManager(group, policies, self.leases)
         self._binder = IncarnationBinder(self.read_last_stream_id)
+        self._prefetcher = group.prefetcher
+        self._prefetching = DeferredWrites(group)
         self._binding = DeferredWrites(group)
         self._validators = validators
         self._validating = DeferredWrites(group)
@@ -192,11 +207,11 @@ class LocalStreamService:
         self._listing_changes = ListingChangeLog(group, self._read_barrier)
         self._seeker = Seeker(self._view, self.inherited, self.expiry.lookup_local)
         self.page_budget = PageBudget(limits.shares.page_bytes, limits.write_timeout_s)
-        # A write passes four stages in order: binding, prefix policies, owner quotas and fork resolution. Each stage
-        # passes it on or queues it. The chain omits the stages that this node is not configured for.
+        # A write passes five stages in order: prefetching, binding, prefix policies, owner quotas and fork resolution.
+        # Each stage passes it on or queues it. The chain omits the stages that this node is not configured for.
         self._submit_validated: _Stage = self._propose if authenticator is None else self._apply_quota
         self._submit_bound: _Stage = self._validate if policies else self._submit_validated
-        self._write_shares = WriteShares(limits, registry, self._submit_within_share)
+        self._write_shares = WriteShares(limits, registry, self._submit_within_share, group.queue_limit)
         self.watches = LocalWatches(group.notifier, self._appended_page, group.metrics)
         registry.register(Limit.PAGE_BYTES, self.page_budget.measure)
         registry.register(Limit.INHERITED_BYTES, self.inherited.measure)
@@ -225,6 +240,30 @@ class LocalStreamService:
             raise self._group.fail(error) from error
 
     def _submit_within_share(self, command: WriteCommand) -> WriteFuture:
+        """Submit a write once the data that it reads is in the cache."""
+        is_cached = type(command) is Append and command.path in self._view.cached_paths
+        if not is_cached or self._prefetching.last_by_path:
+            return self._submit_after_prefetch(command)
+        return self._submit_cached(command)
+
+    def _submit_after_prefetch(self, command: WriteCommand) -> WriteFuture:
+        async def prefetch() -> WriteCommand:
+            await self._prefetcher.load(plan_command(self._view, command))
+            return command
+
+        properties = validate_write_command(command)
+        if properties.is_urgent(command):
+            return self._submit_cached(command)
+        try:
+            is_cached = self._prefetcher.is_cached(plan_command(self._view, command))
+        except StorageError as error:
+            raise self._group.fail(error) from error
+        if is_cached and not self._prefetching.holds_back(command):
+            return self._submit_cached(command)
+        size = COMMAND_OVERHEAD_BYTES + properties.payload_bytes(command)
+        return self._prefetching.defer(command, size, prefetch, lambda loaded, _: self._submit_cached(loaded))
+
+    def _submit_cached(self, command: WriteCommand) -> WriteFuture:
         """Bind a write if it is destructive, check it against its prefix policy and quota, and propose it."""
         if type(command) is not Append:
             return self._submit_other(command)
@@ -327,6 +366,7 @@ class LocalStreamService:
     async def head(self, path: str) -> StreamInfo | NotFound | SoftDeleted:
         """Return a stream's metadata without renewing its TTL."""
         try:
+            await self._prefetcher.load(plan_stream(self._view, path))
             lookup = await self.expiry.lookup(path)
             return describe_stream(self._view, *lookup) if isinstance(lookup, tuple) else lookup
         except StorageError as error:
@@ -356,7 +396,9 @@ class LocalStreamService:
         page_bytes = filtered_count = 0
         while True:
             await asyncio.sleep(0)  # Also before the first slice, or a burst of short listings would never yield.
+            await self._prefetcher.load(plan_listing(prefix, after))
             paths = self._view.paths(prefix, after, LIST_SLICE if forks_of else min(limit - len(infos), LIST_SLICE))
+            await self._prefetcher.load_all(plan_stream(self._view, path) for path in paths)
             for path in paths:
                 is_hidden = path.startswith(RESERVED_PREFIX) and not prefix.startswith(RESERVED_PREFIX)
                 if is_hidden:
@@ -398,6 +440,8 @@ class LocalStreamService:
         if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
         try:
+            if path not in self._view.cached_paths:
+                await self._prefetcher.load(plan_stream(self._view, path))
             lookup = await self.expiry.lookup(path, renew=True) if linearizable else self.expiry.lookup_local(path)
             bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes), limit)
             try:
@@ -419,8 +463,10 @@ class LocalStreamService:
     ) -> Page | ReadRejected:
         """Read a page, and start again if its records are removed meanwhile. Raises ``BlockMissing``."""
         for _ in range(MAX_ATTEMPTS):
-            page: Page | ReadRejected | _PendingPage | None
+            page: Page | ReadRejected | _PendingRead | None
             if isinstance(at, Tail | Since | BytePosition) or (isinstance(lookup, tuple) and lookup[1].inherited):
+                await self._prefetcher.load(_plan_search(self._view, path, at, bounds))
+                lookup = self.expiry.lookup_local(path)
                 page = await self._find_and_read(path, lookup, at, bounds)
             elif callable(page := self._read_local(lookup, at, bounds)):
                 page = await page()
@@ -496,6 +542,8 @@ class LocalStreamService:
     ) -> Page | ReadRejected | None:
         """Return the result of a linearizable ``read`` if it is available without waiting, otherwise None."""
         try:
+            if path not in self._view.cached_paths and not self._prefetcher.is_cached(plan_stream(self._view, path)):
+                return None
             lookup = self.expiry.lookup_nowait(path)
             if lookup is None or (isinstance(lookup, tuple) and lookup[1].inherited):
                 return None
@@ -509,7 +557,7 @@ class LocalStreamService:
 
     def _read_local(
         self, lookup: LookupResult, at: Offset | OffsetSentinel, bounds: PageBounds
-    ) -> Page | ReadRejected | _PendingPage:
+    ) -> Page | ReadRejected | _PendingRead:
         """Read from the local state."""
         if not isinstance(lookup, tuple):
             return lookup
@@ -518,6 +566,28 @@ class LocalStreamService:
             return self._make_page(ref, meta, meta.tail_offset, [])
         start = meta.head_offset if at is OffsetSentinel.START else at
         assert isinstance(start, Offset)
+        if start.position < meta.tail and self._pages.get(_page_key(ref, meta, start, bounds)) is None:
+            plan = plan_range(self._view, ref, meta, start.position, start.position + bounds.max_bytes)
+            if not self._prefetcher.is_cached(plan):
+                return partial(self._read_after_prefetch, ref, meta, start, bounds)
+        return self._read_cached(ref, meta, start, bounds)
+
+    async def _read_after_prefetch(
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds
+    ) -> Page | ReadRejected | None:
+        if not is_stored_data_unchanged(self._view, ref, meta, start.position):
+            return None
+        await self._prefetcher.load(
+            plan_range(self._view, ref, meta, start.position, start.position + bounds.max_bytes)
+        )
+        if not is_stored_data_unchanged(self._view, ref, meta, start.position):
+            return None
+        result = self._read_cached(ref, meta, start, bounds)
+        return await result() if callable(result) else result
+
+    def _read_cached(
+        self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds
+    ) -> Page | ReadRejected | _PendingPage:
         status = read.classify_offset(self._view, ref, meta, start)
         return _reject_start(meta, status) or self._read_range(ref, meta, start, bounds, NO_INHERITED_RECORDS)
 
@@ -556,7 +626,7 @@ class LocalStreamService:
         self, ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds, inherited: InheritedRecords
     ) -> Page | _PendingPage:
         """Return the page at ``start`` if it is small. Any other needs the page budget, even if it is cached."""
-        key = (ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, bounds)
+        key = _page_key(ref, meta, start, bounds)
         page = self._pages.get(key)
         if page is not None:
             size = page.size
@@ -681,3 +751,18 @@ def _is_text(meta: StreamMeta) -> bool:
 def _may_follow_inherited_cr(meta: StreamMeta, position: int, first: Record) -> bool:
     """Return whether a text page at byte ``position`` starts with LF, and the byte before it is on another shard."""
     return meta.head < position <= meta.remote_upto and first.body[:1] == b"\n" and _is_text(meta)
+
+
+def _page_key(ref: StreamRef, meta: StreamMeta, start: Offset, bounds: PageBounds) -> PageKey:
+    return ref, meta.compacted_prefix_id, start.position, meta.tail, meta.closed, bounds
+
+
+def _plan_search(view: StreamReader, path: str, at: ReadStart, bounds: PageBounds) -> Plan:
+    """Plan a read whose start is not known yet. Most searches end within the last page."""
+    if isinstance(at, Offset | BytePosition):
+        return plan_data(view, path, at.position, bounds.max_bytes)
+    if isinstance(at, Tail) and at.before is not None:
+        return plan_data(view, path, max(0, at.before.position - SEARCH_PREFETCH_BYTES), SEARCH_PREFETCH_BYTES)
+    if at is OffsetSentinel.START:
+        return plan_data(view, path, 0, bounds.max_bytes)
+    return plan_data(view, path, -SEARCH_PREFETCH_BYTES, SEARCH_PREFETCH_BYTES)

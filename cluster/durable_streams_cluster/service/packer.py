@@ -1,15 +1,15 @@
 """The leader's selection and pacing of packing (docs/design/storage.md#the-packer).
 
 A stream's records are packed once they are older than ``pack-after``, if they fill a block or the stream has no newer
-record. Appends put a stream in a queue. A round-robin scan finds the streams that the queue misses, for example after
-an election.
+record. Appends put a stream in a queue. A round-robin scan of a task index finds the streams that the queue misses,
+for example after an election.
 """
 
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Generator, Iterator
 from functools import partial
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import TypeVar, cast
 
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
@@ -18,10 +18,13 @@ from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupH
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.notifier import AppendedRecords
 from durable_streams_cluster.service.compaction_rule import find_compaction_rule
-from durable_streams_cluster.service.scan import STREAMS_PER_ROUND, ProposalLimiter, StreamScanner
+from durable_streams_cluster.service.scan import STREAMS_PER_ROUND, ProposalLimiter, TaskScanner
+from durable_streams_cluster.storage.prefetch import plan_data, plan_stream
 from durable_streams_cluster.streams import packing
+from durable_streams_cluster.streams.blocks import MAX_BLOCK_BYTES
 from durable_streams_cluster.streams.commands import Pack
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.task_index import TaskIndex
 from durable_streams_cluster.telemetry.metrics import Metric, Metrics, counter
 
 T = TypeVar("T")
@@ -105,14 +108,16 @@ class StreamSelector:
         unfinished: The streams that were just processed and may have more old data.
     """
 
-    def __init__(self, group: GroupHandle, policies: Policies, pack_after_s: float, pacer: Pacer) -> None:
+    def __init__(
+        self, group: GroupHandle, policies: Policies, pack_after_s: float, pacer: Pacer, index: TaskIndex
+    ) -> None:
         self._group = group
         self._policies = policies
         self._pack_after_ms = round(pack_after_s * 1000)
         self._pacer = pacer
         self._queue: OrderedDict[str, int] = OrderedDict()
         """The streams with recent appends, and the cluster time (ms) at which each was queued, oldest first."""
-        self._scanner = StreamScanner(group.view, [""])
+        self._scanner = TaskScanner(group, index)
         self.unfinished: list[str] = []
         group.notifier.subscribe(self._on_change)
 
@@ -122,7 +127,7 @@ class StreamSelector:
         is_disk_low = self._group.disk_pressure > DiskPressure.NORMAL
         return min(self._pack_after_ms, LOW_DISK_AGE_MS) if is_disk_low else self._pack_after_ms
 
-    def next_batch(self) -> Generator[None, None, Collection[str]]:
+    async def next_batch(self) -> Collection[str]:
         """Return the unfinished streams and, unless they are many, the due streams of the queue and of the scan."""
         paths, self.unfinished = self.unfinished, []
         if len(paths) <= STREAMS_PER_ROUND:
@@ -131,9 +136,20 @@ class StreamSelector:
             for path in list(islice(due, STREAMS_PER_ROUND)):
                 del self._queue[path]
                 paths.append(path)
-            yield
-            paths += (path for path in self._scanner.next_batch() if path not in self._queue)
+            paths += [path for path in await self._scanner.next_batch() if path not in self._queue]
         return dict.fromkeys(paths)
+
+    async def prefetch(self, path: str, find_start: Callable[[StreamRef, StreamMeta], int]) -> None:
+        """Load what ``check_age`` reads, and the data of the block that starts at the result of ``find_start``."""
+        view, prefetcher = self._group.view, self._group.prefetcher
+        await prefetcher.load(plan_stream(view, path))
+        ref = view.find(path)
+        meta = view.meta(ref) if ref is not None else None
+        if ref is None or meta is None or not self.is_eligible(ref, meta):
+            return
+        start = find_start(ref, meta)
+        if meta.tail - start >= packing.MIN_PACK_BYTES:
+            await prefetcher.load(chain(plan_data(view, path, -1, 1), plan_data(view, path, start, MAX_BLOCK_BYTES)))
 
     def is_eligible(self, ref: StreamRef, meta: StreamMeta) -> bool:
         """Return False for an internal stream, and for one whose blocks state compaction would soon replace."""
@@ -171,7 +187,7 @@ class Packer:
     def __init__(self, group: GroupHandle, policies: Policies, pack_after_s: float) -> None:
         self._group = group
         self._pacer = Pacer(group.metrics)
-        self._selector = StreamSelector(group, policies, pack_after_s, self._pacer)
+        self._selector = StreamSelector(group, policies, pack_after_s, self._pacer, TaskIndex.UNPACKED)
         self._block_count = self._input_bytes = self._output_bytes = 0
 
     @property
@@ -183,9 +199,10 @@ class Packer:
         """Pack one block per stream in successive batches of streams, until a batch has nothing to pack."""
         while self._can_pack:
             proposals = ProposalLimiter()
-            for path in await self._pacer.run(self._selector.next_batch()):
+            for path in await self._selector.next_batch():
                 command = None
                 with self._group.supervisor.report_errors("packer", path=path):
+                    await self._selector.prefetch(path, lambda _, meta: packing.pack_start(meta))
                     command = await self._pacer.run(self._build(path))
                     if command is not None and self._is_stale(command):
                         continue  # Replicas would ignore it, but it could put erased data back into their logs.

@@ -29,6 +29,7 @@ from durable_streams_cluster.service.scan import (
     is_stored_data_unchanged,
     run_slices,
 )
+from durable_streams_cluster.storage.prefetch import plan_data, plan_stream
 from durable_streams_cluster.storage.stream_reader import WholeExtentView
 from durable_streams_cluster.streams import read, retention
 from durable_streams_cluster.streams.commands import Trim
@@ -65,7 +66,7 @@ class RetentionManager:
         """
         self.is_enabled = bool(policies.retention_prefixes)
         """Whether any prefix has a retention policy."""
-        self._scanner = StreamScanner(group.view, policies.retention_prefixes)
+        self._scanner = StreamScanner(group, policies.retention_prefixes)
 
     def on_append(self, path: str) -> None:
         """Queue the stream for trimming if it exceeds its size limit. This runs for every append and must be cheap."""
@@ -120,7 +121,9 @@ class RetentionManager:
             return
         self._can_query_shards = True
         proposals = ProposalLimiter()
-        paths = dict.fromkeys([*islice(self._trim_queue, STREAMS_PER_ROUND), *self._scanner.next_batch()])
+        scanned = await self._scanner.next_batch()
+        paths = dict.fromkeys([*islice(self._trim_queue, STREAMS_PER_ROUND), *scanned])
+        await self._group.prefetcher.load_all(plan_stream(self._group.view, path) for path in paths)
         for count, path in enumerate(paths, 1):
             self._trim_queue.pop(path, None)
             proposal = await self._trim(path)
@@ -179,6 +182,9 @@ class RetentionManager:
         cached_head, oldest_ms = self._oldest_appends.get(ref, (-1, 0))
         is_cache_miss = cached_head != meta.head
         if is_cache_miss:
+            await self._group.prefetcher.load(plan_data(view, meta.path, meta.head, 1))
+            if not is_stored_data_unchanged(view, ref, meta):
+                return meta.head
             stored_ms = retention.oldest_append_ms(self._whole_extents, ref, meta)
             if stored_ms is None:
                 return meta.head

@@ -7,10 +7,13 @@ from typing import TypeVar, cast
 from durable_streams_cluster.api.future import WriteFuture
 from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.limits import KIB
+from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.cold_reader import ColdReader
+from durable_streams_cluster.storage.prefetch import plan_data, plan_listing, plan_task_index
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import read
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.task_index import TaskIndex
 from durable_streams_cluster.streams.view import Record
 
 T = TypeVar("T")
@@ -99,24 +102,44 @@ class StreamScanner:
     A path that matches two prefixes is visited twice per cycle.
     """
 
-    def __init__(self, view: StreamReader, prefixes: Sequence[str]) -> None:
-        self._view = view
+    def __init__(self, group: GroupHandle, prefixes: Sequence[str]) -> None:
+        self._view = group.view
+        self._prefetcher = group.prefetcher
         self._prefixes = prefixes
         self._prefix_index = 0
         self._last_path = ""
         """The last path returned under the current prefix, or an empty string at the start of a prefix."""
 
-    def next_batch(self) -> list[str]:
+    async def next_batch(self) -> list[str]:
         """Return the next batch of paths, which is empty if there are no prefixes."""
         if not self._prefixes:
             return []
-        paths = self._view.paths(self._prefixes[self._prefix_index], self._last_path, STREAMS_PER_ROUND)
+        prefix = self._prefixes[self._prefix_index]
+        await self._prefetcher.load(plan_listing(prefix, self._last_path))
+        paths = self._view.paths(prefix, self._last_path, STREAMS_PER_ROUND)
         prefix_may_have_more = len(paths) == STREAMS_PER_ROUND
         if prefix_may_have_more:
             self._last_path = paths[-1]
         else:
             self._prefix_index, self._last_path = (self._prefix_index + 1) % len(self._prefixes), ""
         return paths
+
+
+class TaskScanner:
+    """An endless round-robin scan of a task index."""
+
+    def __init__(self, group: GroupHandle, index: TaskIndex) -> None:
+        self._view = group.view
+        self._prefetcher = group.prefetcher
+        self._index = index
+        self._last_ref: StreamRef | None = None
+
+    async def next_batch(self) -> list[str]:
+        """Return the paths of the next batch of streams."""
+        await self._prefetcher.load(plan_task_index(self._view, self._index, self._last_ref))
+        streams = self._view.task_streams(self._index, self._last_ref, STREAMS_PER_ROUND)
+        self._last_ref = next(reversed(streams)) if len(streams) == STREAMS_PER_ROUND else None
+        return list(streams.values())
 
 
 async def read_unchanged(
@@ -138,13 +161,14 @@ async def read_unchanged(
 
 
 async def scan_appends(
-    view: StreamReader, ref: StreamRef, meta: StreamMeta, start: int, upto: int, cold: ColdReader | None = None
+    group: GroupHandle, ref: StreamRef, meta: StreamMeta, start: int, upto: int, cold: ColdReader | None = None
 ) -> AsyncIterator[tuple[int, bytes]]:
     """Yield the end position and body of each append between the byte positions ``start`` and ``upto``.
 
     Records are read in batches, so that no storage iterator stays open during a pause. An open iterator would keep
     the store from freeing deleted data. ``cold`` and the errors are as in ``read_unchanged``.
     """
+    view = group.view
 
     def read_batch() -> list[Record]:
         size, batch = 0, list[Record]()
@@ -156,6 +180,7 @@ async def scan_appends(
         return batch
 
     while start < upto:
+        await group.prefetcher.load(plan_data(view, meta.path, start, READ_BATCH_BYTES))
         for record in await read_unchanged(view, cold, ref, meta, read_batch):
             start = record.end
             for end, body in zip(record.ends, record.appends, strict=True):

@@ -41,6 +41,7 @@ Column family DATA:
 ``U`` epoch:u32 slot id               the Unpin of a removed fork or intent; the outbox (``codecs.encode_unpin``)
 ``P`` epoch:u32 slot fork_id:u64      pin on a source in ``slot`` (``codecs.encode_pin``)
 ``Q`` epoch:u32 at:u64 slot fork_id   empty; index of the pins to audit, by the cluster ms of their creation
+``V`` index:u8 epoch:u32 slot id      path; the streams that need a background task (``streams.task_index``)
 ``W`` due:u64 slot epoch id           path; expiry index of streams with Expires-At (Unix ms)
 ``X`` due:u64 slot epoch id           path; next expiry check of streams with a TTL (cluster ms)
 ====================================  =====================================================================
@@ -75,6 +76,7 @@ _RECORD = Struct(">cHIQcQ")
 _FORK_POINT = Struct(">cHIQcQQ")
 _CHUNK = Struct(">cHIQcQI")
 _EXPIRY = Struct(">cQHIQ")
+_TASK = Struct(">cBIHQ")
 _LEASE = Struct(">cIHQ")
 _SLOT = Struct(">cIH")
 _AUDIT = Struct(">cIQHQ")
@@ -133,6 +135,8 @@ def _epoch_offset(key: bytes) -> int | None:
             return 11
         case b"A" | b"T" | b"F" | b"J" | b"U" | b"P" | b"Q" | b"B" | b"D" | b"K":
             return 1
+        case b"V":
+            return 2
         case b"L":
             return len(key) - 4
         case _:
@@ -146,6 +150,8 @@ def slot_in(key: bytes, value: bytes) -> int | None:
             field = key[1:3]
         case b"T" | b"F" | b"J" | b"U" | b"P":
             field = key[5:7]
+        case b"V":
+            field = key[6:8]
         case b"W" | b"X":
             field = key[9:11]
         case b"Q":
@@ -262,6 +268,22 @@ def lease_range(epoch: int, after: StreamRef | None) -> tuple[bytes, bytes]:
 def lease_ref(key: bytes) -> StreamRef:
     """Return the stream in a lease index key, or raise ``CorruptData``."""
     return StreamRef(*_unpack(_LEASE, key[: _LEASE.size], "lease index key")[2:])
+
+
+def task(index: int, slot: int, epoch: int, stream_id: int) -> bytes:
+    """Return the key of a stream in a task index."""
+    return _TASK.pack(b"V", index, epoch, slot, stream_id)
+
+
+def task_range(index: int, epoch: int, after: StreamRef | None) -> tuple[bytes, bytes]:
+    """Return the half-open range of a task index's keys of all streams that sort after ``after``."""
+    start = task(index, after.slot, epoch, after.id + 1) if after is not None else task(index, 0, epoch, 0)
+    return start, task(index, 0, epoch + 1, 0)
+
+
+def task_ref(key: bytes) -> StreamRef:
+    """Return the stream in a task index key, or raise ``CorruptData``."""
+    return StreamRef(*_unpack(_TASK, key, "task index key")[3:])
 
 
 def intent(slot: int, epoch: int, fork_path: str) -> bytes:

@@ -6,7 +6,7 @@ write. ``tests/cluster/storage/test_kv_contract.py`` checks this contract on bot
 See docs/design/storage.md#syncing.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
@@ -157,6 +157,17 @@ class Kv(KvView, Protocol):
             WriteStalled: Nothing was written and no sequence number was used. The same batch can be retried.
                 After ``BallastTooSmall``, the retry succeeds only once ``sync`` has run.
             StorageError: The outcome is unknown and the store is unusable. The process must exit.
+        """
+        ...
+
+    def is_cached(self, family: ColumnFamily, key: bytes) -> bool:
+        """Return whether ``get`` would find the key, or find that it is missing, without reading from disk."""
+        ...
+
+    def load(self, family: ColumnFamily, keys: Sequence[bytes]) -> None:
+        """Bring what ``get`` needs for these keys into the cache. Blocks, so it runs on one of several threads.
+
+        The call must end before ``close`` is called. It ignores errors, which the following read reports.
         """
         ...
 

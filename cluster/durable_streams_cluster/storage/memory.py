@@ -1,7 +1,7 @@
 """A pure-Python, non-durable ``Kv`` for ``--in-memory`` nodes and unit tests."""
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from durable_streams_cluster.common.errors import StorageError
@@ -192,6 +192,13 @@ class MemoryKv:
             elif isinstance(op, DeleteRange):
                 tables[op.family].delete_range(op.start, op.end)
         self._last_seq += 1
+
+    def is_cached(self, family: ColumnFamily, key: bytes) -> bool:
+        """Return True, because all data is in memory."""
+        return True
+
+    def load(self, family: ColumnFamily, keys: Sequence[bytes]) -> None:
+        """Do nothing."""
 
     def sync(self) -> int:
         """Return the sequence number of the last batch.

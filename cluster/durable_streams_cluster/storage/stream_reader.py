@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice, starmap
 from typing import NamedTuple, TypeVar
@@ -17,6 +17,7 @@ from durable_streams_cluster.streams.commands import Create, Unpin
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.task_index import TaskIndex
 from durable_streams_cluster.streams.usage import ZERO_USAGE, OwnerUsage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
@@ -148,6 +149,10 @@ class StreamReader:
         self.cold_blocks: OrderedDict[bytes, bytes] = OrderedDict()
         """The downloaded and decrypted blocks by their encryption key. ``service.cold_reader`` maintains them."""
         self._usages: OrderedDict[str, OwnerUsage] = OrderedDict()
+        self.cached_paths: Container[str] = self._paths
+        self.cached_metas: Container[StreamRef] = self._metas
+        self.cached_usages: Container[str] = self._usages
+        """These three tell which lookups need no read from the store."""
         self.applied = self._load(keys.APPLIED_STATE, codecs.decode_applied) or AppliedState()
         self.on_lease_stored: Callable[[StreamRef], None] | None = None
         """Called after a commit for each stream that has a new lease, or one with new terms."""
@@ -219,6 +224,11 @@ class StreamReader:
         """Return the stream of each of up to ``limit`` leases, sorted and starting after the stream ``after``."""
         start, end = keys.lease_range(self.epoch, after)
         return [keys.lease_ref(key) for key, _ in islice(self._kv.scan(_DATA, start, end), limit)]
+
+    def task_streams(self, index: TaskIndex, after: StreamRef | None, limit: int) -> dict[StreamRef, str]:
+        """Return up to ``limit`` streams of a task index with their paths, sorted and starting after ``after``."""
+        pairs = self._kv.scan(_DATA, *keys.task_range(index, self.epoch, after))
+        return {keys.task_ref(key): keys.decode_path(value) for key, value in islice(pairs, limit)}
 
     def session(self, session_id: int) -> Session | None:
         """Return the session of a node or router, if it is stored."""

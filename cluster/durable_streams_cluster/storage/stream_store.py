@@ -26,6 +26,7 @@ from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
 from durable_streams_cluster.streams.objects import BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
+from durable_streams_cluster.streams.task_index import TaskIndex, indexes_of, indexes_of_metadata
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
@@ -329,6 +330,7 @@ class StreamStore:
         for ref, meta in self._metas.items():
             if meta is not None:
                 batch.put(_DATA, keys.meta(ref.slot, self._epoch, ref.id), codecs.encode_meta(meta))
+        self._stage_task_indexes(batch)
         self._stage_usage(batch)
         for ref, states in self._producers.items():
             for producer_id, state in states.items():
@@ -336,6 +338,35 @@ class StreamStore:
                 batch.put(_DATA, key, codecs.encode_producer(state))
         self._applied = AppliedState(index, term, cluster_ms, self._applied.group, feature_level, evicted_session_index)
         batch.put(_DATA, keys.APPLIED_STATE, codecs.encode_applied(self._applied))
+
+    def _stage_task_indexes(self, batch: WriteBatch) -> None:
+        for ref, meta in self._metas.items():
+            old_indexes = indexes_of(self._stored_meta(ref))
+            new_indexes = indexes_of(meta)
+            if old_indexes != new_indexes:
+                self._move_between_indexes(batch, ref, old_indexes, new_indexes)
+        for ref, user_metadata in self._user_metadata.items():
+            stored_meta = self._stored_meta(ref)
+            stored = self.committed.user_metadata(ref) if stored_meta and stored_meta.user_metadata_bytes else None
+            self._move_between_indexes(batch, ref, indexes_of_metadata(stored), indexes_of_metadata(user_metadata))
+
+    def _stored_meta(self, ref: StreamRef) -> StreamMeta | None:
+        """Return a stream's metadata before this batch. The lookup of a new stream could wait for the disk."""
+        staged = self._metas.get(ref)
+        is_new = staged is not None and self._paths.get(staged.path) == ref
+        return None if is_new else self.committed.meta(ref)
+
+    def _move_between_indexes(
+        self, batch: WriteBatch, ref: StreamRef, old_indexes: list[TaskIndex], new_indexes: list[TaskIndex]
+    ) -> None:
+        for index in old_indexes:
+            if index not in new_indexes:
+                batch.delete(_DATA, keys.task(index, ref.slot, self._epoch, ref.id))
+        for index in new_indexes:
+            if index not in old_indexes:
+                meta = self.meta(ref)
+                assert meta is not None
+                batch.put(_DATA, keys.task(index, ref.slot, self._epoch, ref.id), meta.path.encode())
 
     def _stage_usage(self, batch: WriteBatch) -> None:
         for owner, owner_usage in self._usages.items():
@@ -527,7 +558,7 @@ def _encode_keyed_write(write: ForkWrite | BucketWrite, epoch: int) -> dict[byte
 def drop_stream(
     kv: KvView, batch: WriteBatch, epoch: int, ref: StreamRef, meta: StreamMeta, *, has_staged_records: bool = False
 ) -> None:
-    """Delete all keys of a stream except its entries in the expiry and lease indexes.
+    """Delete all keys of a stream except its entries in the expiry, lease and task indexes.
 
     Set ``has_staged_records`` if ``batch`` holds records or blocks of the stream, which a scan of ``kv`` would miss.
     """

@@ -63,7 +63,7 @@ async def test_read_error_stops_node_without_leaking_details(operation: str) -> 
 async def test_write_to_unreadable_store_gets_no_response() -> None:
     world = await start_node(UnreadableKv())
     world.kv.broken = True
-    appended = asyncio.ensure_future(world.streams.submit(append("s")))
+    appended = asyncio.ensure_future(world.driver.group.propose(append("s")))
     await settle()
     assert len(world.fatal) == 1
     assert not appended.done(), "the write may be in the log, so it must not be reported as failed"

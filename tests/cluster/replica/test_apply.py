@@ -28,7 +28,8 @@ def test_duplicate_of_stored_write_is_not_rejected_after_its_slot_has_left() -> 
 
     def apply(index: int, *sequences: int) -> None:
         data = encode_proposals([Proposal(Origin(RUN_ID, sequence), command) for sequence in sequences])
-        applier.apply(effects, (Entry(Term(1), Index(index), EntryKind.COMMANDS, FEATURE_LEVEL, 0, 0, data),))
+        entry = Entry(Term(1), Index(index), EntryKind.COMMANDS, FEATURE_LEVEL, 0, 0, data)
+        applier.apply(effects, (entry,), count_ready=lambda _: None)
 
     apply(1, 1)  # The write's origin misses this outcome, as it does if it catches up from a snapshot.
     store.stage(effects.batch, [PutGroup(replace(store.group_state(), shard=1, shard_count=2))])

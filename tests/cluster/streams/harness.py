@@ -38,6 +38,7 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.streams.outcomes import ForkUnresolved, Outcome, RetryableRejection
 from durable_streams_cluster.streams.producers import state_size
+from durable_streams_cluster.streams.task_index import TaskIndex, indexes_of, indexes_of_metadata
 from durable_streams_cluster.streams.usage import LEASE_OVERHEAD_BYTES, OwnerUsage
 from durable_streams_cluster.streams.view import PutGroup, PutMeta, PutPath, PutProducer, StreamView, Write
 from tests.support.datadriven import Command
@@ -121,6 +122,22 @@ class Machine:
         usage = self.compute_usage()
         assert dict(StreamReader(self.kv).list_usage("", len(usage) + 1)) == usage, "the stored usage is wrong"
         assert {owner: self.store.committed.usage(owner) for owner in usage} == usage
+        self._check_task_indexes()
+
+    def _check_task_indexes(self) -> None:
+        view = self.store.committed
+        expected = {
+            (index, ref, meta.path)
+            for ref in self.refs
+            if (meta := view.meta(ref)) is not None
+            for index in (*indexes_of(meta), *indexes_of_metadata(view.user_metadata(ref)))
+        }
+        stored = {
+            (index, ref, path)
+            for index in TaskIndex
+            for ref, path in view.task_streams(index, None, len(self.refs) + 1).items()
+        }
+        assert stored == expected, "the task indexes are wrong"
 
     def compute_usage(self) -> dict[str, OwnerUsage]:
         """Recompute each owner's usage from the stored records."""

@@ -8,10 +8,8 @@ point without the superseded events (``streams.compaction``). See docs/design/st
 import asyncio
 import logging
 import secrets
-from collections import OrderedDict
 from collections.abc import AsyncIterator
 from functools import partial
-from itertools import islice
 
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.config.prefix_policies import Policies
@@ -23,18 +21,20 @@ from durable_streams_cluster.service.compaction_rule import CompactionRule, find
 from durable_streams_cluster.service.prefix_rewriter import PrefixRewriter
 from durable_streams_cluster.service.scan import (
     PAUSE_S,
-    STREAMS_PER_ROUND,
     OperationAborted,
     StreamScanner,
+    TaskScanner,
     is_stored_data_unchanged,
     read_unchanged,
     run_slices,
     scan_appends,
 )
-from durable_streams_cluster.storage.stream_reader import StreamReader, WholeExtentView
+from durable_streams_cluster.storage.prefetch import plan_stream
+from durable_streams_cluster.storage.stream_reader import WholeExtentView
 from durable_streams_cluster.streams import compaction, read, retention, seek
 from durable_streams_cluster.streams.commands import CompactedRecord
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
+from durable_streams_cluster.streams.task_index import TaskIndex
 from durable_streams_cluster.streams.user_metadata import parse_compaction_request
 from durable_streams_cluster.streams.view import RecordTime
 
@@ -61,15 +61,19 @@ def _uncompacted_start(meta: StreamMeta) -> int:
 class _PrefixBuilder:
     """Computation of the compacted prefix of one stream."""
 
-    def __init__(self, view: StreamReader, cold: ColdReader, ref: StreamRef, meta: StreamMeta) -> None:
-        self._view, self._cold, self._ref, self._meta = view, cold, ref, meta
+    def __init__(self, group: GroupHandle, cold: ColdReader, ref: StreamRef, meta: StreamMeta) -> None:
+        self._group = group
+        self._view = group.view
+        self._cold = cold
+        self._ref = ref
+        self._meta = meta
         self._uncompacted_start = _uncompacted_start(meta)
         self._index = SupersededIndex(secrets.token_bytes(16))
 
     async def build_index(self, upto: int, max_bytes: int) -> int:
         """Index the uncompacted events up to byte ``upto``, within ``max_bytes``. Return the position reached."""
         async for end, body in scan_appends(
-            self._view, self._ref, self._meta, self._uncompacted_start, upto, self._cold
+            self._group, self._ref, self._meta, self._uncompacted_start, upto, self._cold
         ):
             for _ in self._index.add(body):
                 await asyncio.sleep(PAUSE_S)
@@ -107,7 +111,7 @@ class _PrefixBuilder:
         self._index.start_pass(head)
         new_end = head
         record: RecordTime | None = None
-        async for end, body in scan_appends(self._view, self._ref, self._meta, self._meta.head, upto, self._cold):
+        async for end, body in scan_appends(self._group, self._ref, self._meta, self._meta.head, upto, self._cold):
             surviving: bytes | None = None
             for surviving in self._index.filter_append(end, body, is_indexed=end > self._uncompacted_start):
                 if surviving is None:
@@ -138,59 +142,37 @@ class StateCompactor:
         self._policies = policies
         self._view = self._group.view
         self._rewriter = PrefixRewriter(group)
-        self._scanner = StreamScanner(self._view, policies.compaction_prefixes)
-        self._candidates: OrderedDict[str, None] = OrderedDict()
-        """The paths whose user metadata may enable compaction, in the order in which they are checked."""
-        self._discover_after: str | None = ""
-        """The path after which the search for candidates continues, or None if all candidates are known."""
+        self._scanners = (
+            StreamScanner(group, policies.compaction_prefixes),
+            TaskScanner(group, TaskIndex.STATE),
+            TaskScanner(group, TaskIndex.DRAFT),
+        )
         self.queue = CompactionQueue("state-compaction", group, self._compact_if_due)
         group.notifier.subscribe_to_metadata(self._on_metadata)
-        group.notifier.subscribe_to_resets(self._restart_discovery)
 
     def _on_metadata(self, path: str, user_metadata: str) -> None:
-        if parse_compaction_request(user_metadata) is None:
-            return
-        if self._group.is_leader:
-            self._candidates[path] = None
+        if self._group.is_leader and parse_compaction_request(user_metadata) is not None:
             self.queue.add(path)
-        else:
-            self._restart_discovery()  # A follower keeps no list, because only the scan removes paths from it.
-
-    def _restart_discovery(self) -> None:
-        self._discover_after = ""
-
-    def _next_batch(self) -> list[str]:
-        """Return the next paths under the policies' prefixes, among the candidates and, once, among all streams."""
-        paths = [*self._scanner.next_batch(), *islice(self._candidates, STREAMS_PER_ROUND)]
-        if self._discover_after is not None:
-            discovered = self._view.paths("", self._discover_after, STREAMS_PER_ROUND)
-            self._discover_after = discovered[-1] if len(discovered) == STREAMS_PER_ROUND else None
-            paths += discovered
-        return paths
 
     async def scan(self) -> None:
-        """Check the next batch of streams and queue those that are due."""
-        for count, path in enumerate(dict.fromkeys(self._next_batch()), 1):
+        """Check the next streams that a policy or a task index selects, and queue those that are due."""
+        paths = dict.fromkeys([path for scanner in self._scanners for path in await scanner.next_batch()])
+        await self._group.prefetcher.load_all(plan_stream(self._view, path) for path in paths)
+        for count, path in enumerate(paths, 1):
             self._check(path)
             if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
 
     def _check(self, path: str) -> None:
-        """Queue a stream if it is due or has an unfinished compaction, and update the candidates."""
+        """Queue a stream if it is due or has an unfinished compaction."""
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
         # The draft of an internal stream belongs to the compactor of another feature.
         if ref is None or meta is None or path.startswith(RESERVED_PREFIX):
-            self._candidates.pop(path, None)
             return
         rule = find_compaction_rule(self._view, self._policies, ref, meta)
         if meta.draft is not None or (rule is not None and self._is_due(meta, rule, meta.tail)):
             self.queue.add(path)
-        if (rule is not None and meta.user_metadata_bytes) or meta.draft is not None:
-            self._candidates[path] = None
-            self._candidates.move_to_end(path)
-        else:
-            self._candidates.pop(path, None)
 
     def _is_due(self, meta: StreamMeta, rule: CompactionRule, upto: int) -> bool:
         """Return whether the stream should be compacted, if that is possible up to byte position ``upto``."""
@@ -232,7 +214,7 @@ class StateCompactor:
 
     async def _compact(self, path: str, ref: StreamRef, meta: StreamMeta, upto: int, stored_ms: int) -> None:
         """Compact a stream up to byte position ``upto``, or as far as the index fits in memory."""
-        builder = _PrefixBuilder(self._view, self._cold, ref, meta)
+        builder = _PrefixBuilder(self._group, self._cold, ref, meta)
         upto = await builder.build_index(upto, self._max_index_bytes)
         expired_upto = compaction.tombstone_horizon(meta.compacted_prefix, self._group.cluster_time_ms())
         head = await builder.choose_head(expired_upto, upto)

@@ -64,7 +64,7 @@ class SubscriptionLogCompactor:
             await asyncio.sleep(0)
         upto = retention.last_append_start(self._view, subscription.ref, meta)  # The last append is never compacted.
         last_start = end = meta.compacted_prefix.upto if meta.compacted_prefix is not None else 0
-        async for append_end, _ in scan_appends(self._view, subscription.ref, meta, end, upto):
+        async for append_end, _ in scan_appends(self._group, subscription.ref, meta, end, upto):
             last_start, end = end, append_end
         if end == upto:
             now_ms = self._group.cluster_time_ms()

@@ -141,7 +141,7 @@ class DocumentCompactor:
         first_position = position = retention.append_start(self._view, ref, meta, upto)
         total_bytes, scanned_bytes = data_bytes_before(meta, upto), 0
         segment, unmerged = list[bytes](), bytearray()
-        async for _, body in scan_appends(self._view, ref, meta, 0, upto):
+        async for _, body in scan_appends(self._group, ref, meta, 0, upto):
             if unmerged and len(unmerged) + len(body) > MAX_MERGE_BYTES:
                 segment, unmerged = await self._merge(segment, unmerged), bytearray()
                 segment_end = first_position + (upto - first_position) * scanned_bytes // total_bytes

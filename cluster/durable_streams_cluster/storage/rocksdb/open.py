@@ -429,14 +429,14 @@ def _log_options(cache: Cache | None) -> Options:
         table = BlockBasedOptions()
         table.set_block_cache(cache)
         table.set_block_size(16 * 1024)
-        table.set_bloom_filter(10, False)
-        # Charge indexes and filters to the cache. Otherwise, they grow with the data outside the memory budget.
+        # There is no Bloom filter, because a lookup of a missing key must load the blocks that an iterator would read
+        # there (``storage.prefetch``).
+        # Charge indexes to the cache. Otherwise, they grow with the data outside the memory budget.
         table.set_cache_index_and_filter_blocks(True)
-        # Partition indexes and filters. For an SST file of small streams they take half a MiB, which does not fit in
+        # Partition indexes. For an SST file of small streams they take up to half a MiB, which does not fit in
         # one of the 64 shards of a small cache and would be reread for every key. Measured with 250,000 streams, a
         # lookup takes 300 µs unpartitioned and 3 µs partitioned.
         table.set_index_type(BlockBasedIndexType.two_level_index_search())
-        table.set_partition_filters(True)
         table.set_pin_top_level_index_and_filter(True)
         table.set_pin_l0_filter_and_index_blocks_in_cache(True)
         options.set_block_based_table_factory(table)

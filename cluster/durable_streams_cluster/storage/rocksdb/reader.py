@@ -1,8 +1,9 @@
 """Reads from RocksDB, and the latch that rejects all reads and writes after a failure."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, cast
 
 from rocksdict import Rdict, RdictIter, ReadOptions
 
@@ -40,6 +41,24 @@ class RocksReader:
         except Exception as error:
             raise self._record_fault("get", error) from error
         return value
+
+    def is_cached(self, family: ColumnFamily, key: bytes) -> bool:
+        """Return whether ``get`` would need only the memtables and the block cache.
+
+        Raises:
+            StorageError: The store has failed or is closed.
+        """
+        if self._fault is not None:
+            self._raise_fault()
+        # RocksDB answers that the key may exist, without a value, if it would have to read a file to find out.
+        may_exist, value = cast("tuple[bool, bytes | None]", self._families[family].key_may_exist(key, True))
+        return value is not None or not may_exist
+
+    def load(self, family: ColumnFamily, keys: Sequence[bytes]) -> None:
+        """Read the blocks of these keys into the block cache. Only the list form of ``get`` releases the GIL."""
+        if self._fault is None:
+            with suppress(Exception):
+                self._families[family].get(list(keys))
 
     def first_key(self, family: ColumnFamily, start: bytes, end: bytes) -> bytes | None:
         """Return the first key with ``start <= key < end``, or None. Blocks like ``get`` but does not copy the value.

@@ -1,7 +1,7 @@
 """The durable ``Kv`` on RocksDB. Every WAL sync and WAL switch of a node happens in this module.
 
-In rocksdict 0.3.29, ``write`` and reads hold the GIL, while ``flush_wal``, ``flush`` and ``close`` release it
-(measured).
+In rocksdict 0.3.29, ``write``, iterators and ``get`` of one key hold the GIL, while ``get`` of a list, ``flush_wal``,
+``flush`` and ``close`` release it (measured).
 """
 
 import contextlib

@@ -436,7 +436,8 @@ async def test_ignores_request_for_offset_that_stream_does_not_have(generations:
 
 @pytest.mark.parametrize("was_restarted", [True, False])
 async def test_new_leader_finds_request(was_restarted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compactor, "STREAMS_PER_ROUND", 2)
+    """It does so in the first round, however many other streams there are."""
+    monkeypatch.setattr(scan, "STREAMS_PER_ROUND", 2)
     async with running_compactor("") as world:
         await world.compact_due_streams()
         for path in "abcde":
@@ -450,9 +451,8 @@ async def test_new_leader_finds_request(was_restarted: bool, monkeypatch: pytest
                 world.driver.group, parse_policies(""), world.streams.cold, 1 << 20
             )
         task = asyncio.ensure_future(world.compactor.queue.run())
-        for _ in range(3):
-            assert b"secret" in await content(world, PATH)
-            await world.compact_due_streams()
+        assert b"secret" in await content(world, PATH)
+        await world.compact_due_streams()
         task.cancel()
         assert b"secret" not in await content(world, PATH)
 
