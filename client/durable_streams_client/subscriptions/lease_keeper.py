@@ -181,16 +181,20 @@ class SubscriptionLeaseKeeper:
                 self._unsent.setdefault(path, StreamAck(path, stream.offset, stream.checkpoint))
         return has_pending
 
+    async def release(self) -> None:
+        """End the lease, and leave the cursors that are not stored to a later claim."""
+        await self._send_ack([], done=True)
+
     def abandon(self) -> None:
         """End the lease in the background, because the caller is stuck."""
 
-        async def release() -> None:
+        async def finish() -> None:
             with contextlib.suppress(DurableStreamError):  # The lease then expires.
                 await self.finish()
 
         self.lost.set()
         self.stop_heartbeats()
-        self._heartbeats = asyncio.create_task(release())
+        self._heartbeats = asyncio.create_task(finish())
 
     def _collect_acks(self) -> list[StreamAck]:
         return [ack for path, ack in self._unsent.items() if path in self._claimed and not self._are_offsets_postponed]

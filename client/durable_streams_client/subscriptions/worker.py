@@ -15,9 +15,11 @@ from uuid import uuid4
 
 from durable_streams_client._internal.retry import Backoff
 from durable_streams_client.errors import (
+    BadRequestError,
     ClaimedError,
     DurableStreamError,
     NoWorkError,
+    PermissionDeniedError,
     QuotaExceededError,
     RetentionGoneError,
     StreamClosedError,
@@ -42,6 +44,8 @@ POLL_INTERVAL_S = 30.0
 """The interval at which an idle worker checks for work without a wake event."""
 EVENT_WAIT_S = 0.005
 """The time for which a busy worker waits for the wake events that have already arrived."""
+QUOTA_RETRY_S = 2.0
+"""The time for which a worker leaves out a subscription whose owner has no quota for another cursor."""
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +90,8 @@ class Worker:
         self._next_event: asyncio.Task[Page] | None = None
         self._candidates: OrderedDict[str, str] = OrderedDict()
         """Subscriptions that may have work, each with the idempotency key of its next claim."""
+        self._postponed_until_s: dict[str, float] = {}
+        """The subscriptions that wait for quota, each with the loop time at which it becomes a candidate again."""
         self._unsent: dict[str, dict[str, StreamAck]] = {}
         """By subscription and path, the acknowledgements that the server has not confirmed."""
         self._collect_at_s = 0.0
@@ -171,6 +177,7 @@ class Worker:
         """Admit the work that has arrived during a claim, or end the claim if another subscription has some."""
         name = scheduler.lease.ref.subscription
         await self._collect_events()
+        self._resume_postponed()
         if any(candidate != name for candidate in self._candidates):
             scheduler.stop()
             return
@@ -211,6 +218,9 @@ class Worker:
             self._drop_lease()
         except DurableStreamError as error:
             # A new cursor counts against the quota. A worker has no user to tell, so it waits for the quota too.
+            if isinstance(error, QuotaExceededError) and self._scheduler is not None:
+                await self._postpone(self._scheduler.lease, error)
+                return
             if not (error.retryable or error.maybe_applied or isinstance(error, QuotaExceededError)):
                 raise
             wait_s = self._backoff.next_delay_s(getattr(error, "retry_after_s", 0.0))
@@ -218,6 +228,16 @@ class Worker:
             await asyncio.sleep(wait_s)
         else:
             self._backoff.reset()
+
+    async def _postpone(self, lease: SubscriptionLeaseKeeper, error: QuotaExceededError) -> None:
+        """Release a subscription that waits for quota. Retrying under its lease would hold up all the others."""
+        name = lease.ref.subscription
+        log.warning("cannot store cursors (retrying): %s", error, extra={"fields": {"subscription": name}})
+        self._drop_lease()
+        self._candidates.pop(name, None)
+        self._postponed_until_s[name] = loop_time() + QUOTA_RETRY_S
+        with contextlib.suppress(DurableStreamError):  # The lease then expires.
+            await lease.release()
 
     # ---------------------------------------------------------------------------------------------------- finding work
 
@@ -229,6 +249,7 @@ class Worker:
             self._events = await self._consume_wake_stream()
         started_s = max([loop_time(), *(at_s + WAKE_LATENCY_S for at_s in self._retry_at_s.values())])
         while True:
+            self._resume_postponed()
             while self._candidates:
                 name, idempotency_key = next(iter(self._candidates.items()))
                 if (grant := await self._claim(name, idempotency_key)) is not None:
@@ -245,7 +266,9 @@ class Worker:
                 if self._idle_s is None
                 else min(POLL_INTERVAL_S, started_s + self._idle_s - loop_time())
             )
-            if wait_s <= 0:
+            if self._postponed_until_s:
+                wait_s = max(0.0, min(self._postponed_until_s.values()) - loop_time())
+            elif wait_s <= 0:
                 return None
             # With many subscriptions, waiting for the server to repeat its events is cheaper than listing them.
             if not await self._wait_for_event(self._events, wait_s) and self._subscription:
@@ -264,12 +287,25 @@ class Worker:
             if self._subscription:
                 raise
             claim = None
+        except (BadRequestError, PermissionDeniedError) as error:
+            if self._subscription:
+                raise
+            # Anyone who may use the wake stream can announce a subscription that is not meant for this worker.
+            log.warning("cannot claim subscription; skipping it: %s", error, extra={"fields": {"subscription": name}})
+            claim = None
         # Keep the key until there is a response: a retry with it receives the lease that the first attempt acquired.
         self._candidates.pop(name, None)
         return claim
 
     def _add_candidate(self, name: str) -> None:
-        self._candidates.setdefault(name, uuid4().hex)
+        if name not in self._postponed_until_s:
+            self._candidates.setdefault(name, uuid4().hex)
+
+    def _resume_postponed(self) -> None:
+        for name, until_s in list(self._postponed_until_s.items()):
+            if until_s <= loop_time():
+                del self._postponed_until_s[name]
+                self._add_candidate(name)
 
     async def _consume_wake_stream(self) -> Consumer:
         """Poll for existing work, and return a consumer of all wake events since before the poll."""

@@ -7,13 +7,14 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
-from durable_streams_client import Client, RetryPolicy, Worker, WorkItem, sync
-from durable_streams_client.errors import StreamNotFoundError
+from durable_streams_client import Client, RetryPolicy, Worker, WorkItem, sync, tokens
+from durable_streams_client.errors import QuotaExceededError, StreamNotFoundError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import StreamAttempts
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
@@ -307,3 +308,73 @@ async def test_hanging_handler_stalls_no_other_stream(server: Server) -> None:
         await tenants.eve.create(body="hang")
         await tenants.has_served_eve.wait()
         await tenants.expect_service_for_bob()
+
+
+SIGNING_KEY = "5" * 64
+AUTH_FILE = f"""
+[signing]
+keys = ["{SIGNING_KEY}"]
+
+[tenants]
+stored-bytes = "4KiB"
+"""
+
+
+@pytest.fixture
+def secured_server(tmp_path: Path) -> Iterator[Server]:
+    auth_file = tmp_path / "auth.toml"
+    auth_file.write_text(AUTH_FILE)
+    auth_file.chmod(0o600)
+    with running_server("--in-memory", auth_file=str(auth_file)) as node:
+        yield node
+
+
+def connect(server: Server, subject: str, scope: str) -> Client:
+    token = tokens.mint(SIGNING_KEY, subject=subject, allow=[scope, "read+create+append:wakes"], ttl_s=600)
+    return Client(f"{LOOPBACK}:{server.ports['grpc']}", token=token)
+
+
+async def create_job(client: Client, name: str, directory: str) -> Stream:
+    """Create a subscription on the shared wake stream, and give it one job."""
+    await client.subscription(name).create(f"{directory}/*", wake_stream="wakes", lease_s=LEASE_S)
+    jobs = client.stream(f"{directory}/jobs", content_type=JSON)
+    await jobs.create(body="job")
+    return jobs
+
+
+async def test_tenant_without_quota_for_a_cursor_stalls_no_other_subscription(secured_server: Server) -> None:
+    async with (
+        connect(secured_server, "backend", "all:tenants/") as backend,
+        connect(secured_server, "eve", "all:tenants/eve/") as eve,
+        asyncio.TaskGroup() as tasks,
+    ):
+        await create_job(eve, "eve", "tenants/eve/queue")
+        filler = eve.stream("tenants/eve/filler", content_type="text/plain")
+        await filler.create()
+        for size in (512, 32, 1):
+            with suppress(QuotaExceededError):
+                while True:
+                    await filler.append("x" * size)
+        served = asyncio.Queue[str]()
+        async with backend.worker("wakes", retry=RETRY) as worker:
+            working = tasks.create_task(worker.run(lambda work: served.put(work.subscription)))
+            await create_job(backend, "bob", "tenants/bob/queue")
+            assert await served.get() == "bob"
+            await filler.delete()
+            assert await served.get() == "eve"
+            working.cancel()
+            await asyncio.wait({working})
+
+
+async def test_subscription_that_the_worker_cannot_claim_does_not_stop_it(secured_server: Server) -> None:
+    async with (
+        connect(secured_server, "backend", "all:tenants/") as backend,
+        connect(secured_server, "eve", "all:eve/") as eve,
+        backend.worker("wakes", retry=RETRY) as worker,
+    ):
+        await create_job(backend, "first", "tenants/bob/first")
+        assert (await anext(worker)).subscription == "first"
+        await create_job(eve, "eve", "eve")
+        await eve.stream("wakes").append(b'[{"subscription_id": "eve"}, {"subscription_id": "%b"}]' % (b"x" * 300))
+        await create_job(backend, "second", "tenants/bob/second")
+        assert (await anext(worker)).subscription == "second"
