@@ -15,6 +15,10 @@ from durable_streams_cluster.common.named_limits import Limit, Usage
 
 BURST_S = 1.0
 """Capacity of a token bucket, in seconds of its rate."""
+QUOTA_BYTES_PER_STREAM = 4096
+"""An upper bound on the storage that an empty stream needs for its path and its configuration."""
+MIN_IMPLIED_STREAMS = 1000
+"""The smallest quota on streams that a quota on bytes implies."""
 
 
 class PrincipalLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,6 +34,13 @@ class PrincipalLimits(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of existing streams that the principal owns."""
     stored_bytes: int | None = None
     """Maximum total size of those streams."""
+
+    @property
+    def max_streams(self) -> int | None:
+        """The quota on streams. An empty stream counts as no bytes, so a quota on bytes also implies one on streams."""
+        if self.streams is None and self.stored_bytes is not None:
+            return max(self.stored_bytes // QUOTA_BYTES_PER_STREAM, MIN_IMPLIED_STREAMS)
+        return self.streams
 
     @property
     def has_owner_quota(self) -> bool:

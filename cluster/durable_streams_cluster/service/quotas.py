@@ -50,7 +50,8 @@ def attach_quota(
         if command.owner is None:
             return command
         limits, remote = authenticator.limits_for(command.owner), remote_usage.of(command.owner)
-        return replace(command, quota=Quota(limits.streams, limits.stored_bytes, remote.streams, remote.stored_bytes))
+        quota = Quota(limits.max_streams, limits.stored_bytes, remote.streams, remote.stored_bytes)
+        return replace(command, quota=quota)
     if type(command) is Append and (
         command.is_quota_exempt or (command.close and command.path.startswith(RESERVED_PREFIX))
     ):

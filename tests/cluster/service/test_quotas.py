@@ -8,6 +8,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
+from durable_streams_cluster.auth import rate_limit
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.policy import parse
@@ -78,6 +79,17 @@ async def test_enforces_stream_quota() -> None:
         await server.stub.Delete(pb.DeleteRequest(path="a"), metadata=auth_metadata())
         await server.stub.Create(create_request("d"), metadata=auth_metadata())
         assert usage_of(server) == OwnerUsage(2, 0)
+
+
+@pytest.mark.loop("asyncio")
+async def test_quota_on_bytes_also_bounds_empty_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rate_limit, "MIN_IMPLIED_STREAMS", 1)
+    policy = POLICY + '\n[limits]\nstored-bytes = "12KiB"\n'
+    async with grpc_node(authenticator=make_authenticator(policy)) as server:
+        for path in ("a", "b", "c"):
+            await server.stub.Create(create_request(path), metadata=auth_metadata())
+        message = await quota_error(server.stub.Create(create_request("d"), metadata=auth_metadata()))
+        assert "the owner has 3 of 3 streams" in message
 
 
 @pytest.mark.loop("asyncio")
