@@ -85,6 +85,8 @@ class CheckpointService:
             # A final backup follows its preliminary one at once, and is incremental only on the same node.
             await asyncio.shield(self._cleanup_task)
         if self._is_busy:
+            # The servicer reports this as unavailability, so it is not counted where errors are encoded.
+            self._driver.group.metrics.limit_registry.rejections[Limit.BACKUPS] += 1
             raise Overloaded(Limit.BACKUPS, "a backup is already in progress on this node; try another node", 60)
         self._is_busy = True
         create_task: asyncio.Future[_Checkpoint] | None = None

@@ -104,7 +104,8 @@ class Authenticator:
 
     def _measure(self, limit: Limit) -> Usage:
         now_ms = self._clock.monotonic_ms()
-        return fullest(limiter.measure(limit, now_ms) for limiter in self._rate_limiters.values())
+        idle = RateLimiter(self._policy.default_limits, now_ms)  # It reports the capacity while no principal is active.
+        return fullest(limiter.measure(limit, now_ms) for limiter in (idle, *self._rate_limiters.values()))
 
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the size of the revocation list, and usage counters by auth-file entry."""

@@ -18,6 +18,7 @@ class LimitGroup(Enum):
     READS = "Reads"
     CONNECTIONS = "Connections and calls"
     UNAUTHENTICATED = "Clients without credentials"
+    SUBSCRIPTIONS = "Subscriptions"
     OTHER = "Other"
 
 
@@ -26,6 +27,7 @@ _WRITES = LimitGroup.WRITES
 _READS = LimitGroup.READS
 _CONNECTIONS = LimitGroup.CONNECTIONS
 _UNAUTHENTICATED = LimitGroup.UNAUTHENTICATED
+_SUBSCRIPTIONS = LimitGroup.SUBSCRIPTIONS
 _OTHER = LimitGroup.OTHER
 _SHARE = "[Memory share](#memory)"
 
@@ -87,9 +89,13 @@ class Limit(Enum):
     UNAUTHENTICATED_CALLS = (_UNAUTHENTICATED, "gRPC calls without credentials", "500")
     UNAUTHENTICATED_READS = (_UNAUTHENTICATED, "live reads without credentials", "500")
 
+    SUBSCRIPTIONS = (_SUBSCRIPTIONS, "subscriptions", "10,000")
+    SUBSCRIPTIONS_PER_OWNER = (_SUBSCRIPTIONS, "subscriptions of one owner", "1,000")
+    OVERLAPPING_PATTERNS = (_SUBSCRIPTIONS, "patterns of one owner that can match the same stream", "16")
+    LINKED_STREAMS = (_SUBSCRIPTIONS, "streams that one owner's subscriptions link explicitly", "50,000")
+    LINKED_PATH_BYTES = (_SUBSCRIPTIONS, "bytes of paths that one owner's subscriptions link explicitly", "8 MiB")
+
     PROXY_REQUESTS = (_OTHER, "upstream requests in flight", "1,000 (`proxy.max-requests`)")
-    OVERLAPPING_PATTERNS = (_OTHER, "subscription patterns of one owner that can match the same stream", "16")
-    LINKED_PATH_BYTES = (_OTHER, "bytes of paths that one owner's subscriptions link explicitly", "8 MiB")
     REVOKED_SUBJECTS = (_OTHER, "revoked subjects", "100,000")
     BACKUPS = (_OTHER, "backups in progress", "1")
     READ_ATTEMPTS = (_OTHER, "attempts to read a stream that is being trimmed", "A few for each read")

@@ -160,19 +160,24 @@ class _StreamedBody:
         """Return the next part of the body. Wait for up to the write timeout while the server cannot provide it."""
         clock = self._reads.clock
         deadline_ms = clock.monotonic_ms() + 1000 * self._reads.limits.write_timeout_s
+        limit = None
         while clock.monotonic_ms() < deadline_ms:
             try:
                 self._reads.budget.check(self._unsent_page_bytes)
                 body = await self._encode(await self._read_page())
-            except (Overloaded, Unavailable):
-                pass
+            except Overloaded as error:
+                limit = error.limit
+            except Unavailable:
+                limit = None
             except ClusterError:
-                break
+                raise ResponseAborted from None
             else:
                 return {"type": "http.response.body", "body": body, "more_body": True}
             finally:
                 release_page()
             await asyncio.sleep(RETRY_DELAY_S)
+        if limit is not None:
+            self._reads.metrics.limit_registry.rejections[limit] += 1
         raise ResponseAborted
 
     async def _read_page(self) -> Page:

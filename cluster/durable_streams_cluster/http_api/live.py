@@ -16,8 +16,9 @@ from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import RECONNECT_JITTER_S
 from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError
+from durable_streams_cluster.common.errors import ClusterError, Overloaded
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.http_api import caching, event_source, pages, responses, sse
 from durable_streams_cluster.http_api.event_offsets import needs_offsets
@@ -270,15 +271,21 @@ class LiveReads:
         if needs_offsets(page):
             await self._renderer.render(page)
         event = LargeEvent(page, self._budget, self._encoding_turns)
-        return event if self._budget.can_send(event.size) else None
+        if not self._budget.can_send(event.size):
+            self._metrics.limit_registry.rejections[Limit.RESPONSE_BYTES] += 1
+            return None
+        return event
 
     async def _read_next_page(self, reader: LiveCursor) -> Page | None:
         """Read the next page. Return None if the read fails, the stream was replaced, or the budget is exhausted."""
         try:
             result = await reader.read(self._budget.page_bytes())
+            return self._budget.admit(result) if isinstance(result, Page) else None
+        except Overloaded as error:
+            self._metrics.limit_registry.rejections[error.limit] += 1
+            return None
         except ClusterError:
             return None
-        return result if isinstance(result, Page) and self._budget.can_send(result.size) else None
 
     def _deadline_ms(self, duration_s: float, principal: Principal) -> int:
         """Return the monotonic deadline of a read that starts now, capped at the principal's expiry."""

@@ -1879,7 +1879,7 @@ class Error(_message.Message):
     closed: _builtins.bool
     max_leases: _builtins.int
     limit: _builtins.str
-    """For OVERLOADED, the name of the limit that has been reached."""
+    """For OVERLOADED and the limits on subscriptions, the name of the limit that has been reached."""
     @_builtins.property
     def detail(self) -> _any_pb2.Any:
         """The typed error of another service, such as a SubscriptionError."""

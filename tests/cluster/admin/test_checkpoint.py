@@ -16,6 +16,7 @@ from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.ids import NodeId
 from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.replica.cluster_time import Now
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.storage import codecs, keys
@@ -79,6 +80,7 @@ async def test_serves_one_checkpoint_at_a_time_without_blocking_appends(tmp_path
             assert isinstance(await streams.submit(APPEND), Appended)
         with pytest.raises(Overloaded, match="already in progress"):
             await checkpoints.serve(first.read, first.send)
+        assert checkpoints._driver.group.metrics.limit_registry.rejections == {Limit.BACKUPS: 1}
         assert (tmp_path / "checkpoint" / "db" / "CURRENT").exists()
         first.file_indexes = tuple(range(len(first.responses[0].manifest.files)))
         first.can_request.set()

@@ -19,6 +19,7 @@ from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.revocation import GRACE_PERIOD_S
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.http_api.extensions import ResponseAborted
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.streams.commands import Append, Create, Delete, Fork
@@ -176,6 +177,7 @@ async def test_large_append_waits_for_response_budget(recovers: bool) -> None:
         with contextlib.nullcontext() if recovers else pytest.raises(ResponseAborted):
             await response.finish()
         assert (response.ended, len(response.body)) == (recovers, 105 if recovers else 5)
+        assert server.metrics.limit_registry.rejections[Limit.RESPONSE_BYTES] == (0 if recovers else 1)
         server.app.budget.unsent_bytes = 0
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from durable_streams_cluster.common.limits import KIB, MIB, Limits
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.http_api import sse
 from durable_streams_cluster.http_api.large_event import PIECE_BYTES, PIECES_PER_ITERATION
 from durable_streams_cluster.streams.commands import Delete
@@ -141,3 +142,15 @@ async def test_multiplexed_event_is_completed_before_other_events_even_if_its_st
     await asyncio.sleep(1)
     assert (reader.text("s"), reader.text("t")) == ("\n" * (300 * KIB), "other")
     await reader.close()
+
+
+async def test_counts_a_rejection_when_the_response_budget_ends_a_read() -> None:
+    world = await start_node_with_line_feeds(1)
+    reader = start_sse(world)
+    await asyncio.sleep(1)
+    world.app.budget.unsent_bytes += 256 * MIB
+    await world.streams.submit(append("s", b"\n" * MIB))
+    await reader.finish()
+    world.app.budget.unsent_bytes -= 256 * MIB
+    assert sse_data(reader) == "\n"
+    assert world.metrics.limit_registry.rejections == {Limit.RESPONSE_BYTES: 1}

@@ -35,6 +35,7 @@ _COMPUTED_CODES: Mapping[tuple[str, str], Collection[str]] = {
     # `blocks` runs this translation.
     ("features.yjs.responses", "code"): (),
     ("features.proxy.routes", "result.value"): [item.value for item in SignatureStatus if item.name != "VALID"],
+    ("features.subscriptions.quota", "code"): ("INVALID_REQUEST", "TOO_MANY_SUBSCRIPTIONS"),
 }
 """The codes that an expression adds to the reference, by module and expression."""
 

@@ -9,11 +9,21 @@ from durable_streams_cluster.common.errors import ClusterError, OutcomeUnknown
 class SubscriptionError(Exception):
     """A rejected request. ``SubscriptionError`` in subscriptions.proto documents the codes and the details."""
 
-    def __init__(self, code: str, message: str, *, holder: str | None = None, generation: int | None = None) -> None:
+    def __init__(
+        self,
+        code: str,
+        message: str,
+        *,
+        holder: str | None = None,
+        generation: int | None = None,
+        limit: str | None = None,
+    ) -> None:
+        """Create the error. ``limit`` is the label of the ``Limit`` that has rejected the request, if any."""
         super().__init__(message)
         self.code = code
         self.holder = holder
         self.generation = generation
+        self.limit = limit
 
 
 @contextmanager

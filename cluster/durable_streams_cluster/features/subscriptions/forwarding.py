@@ -44,6 +44,7 @@ class _Rejection(msgspec.Struct, frozen=True):
     message: str
     holder: str | None
     generation: int | None
+    limit: str | None
 
 
 class _Reply(msgspec.Struct, Generic[T], frozen=True):
@@ -55,7 +56,9 @@ class _Reply(msgspec.Struct, Generic[T], frozen=True):
     def unwrap(self) -> T:
         """Return the result, or raise the rejection."""
         if (error := self.rejection) is not None:
-            raise SubscriptionError(error.code, error.message, holder=error.holder, generation=error.generation)
+            raise SubscriptionError(
+                error.code, error.message, holder=error.holder, generation=error.generation, limit=error.limit
+            )
         return self.results[0]
 
 
@@ -242,7 +245,7 @@ async def _execute(operation: Callable[..., Awaitable[T]], arguments: tuple[Any,
     try:
         return _Reply([await operation(*arguments)])
     except SubscriptionError as error:
-        return _Reply([], _Rejection(error.code, str(error), error.holder, error.generation))
+        return _Reply([], _Rejection(error.code, str(error), error.holder, error.generation, error.limit))
 
 
 def _clamp_to_int64(number: int) -> int:

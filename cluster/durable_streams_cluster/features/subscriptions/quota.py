@@ -9,7 +9,7 @@ The limits apply to all shards together. They are approximate: a node does not s
 shard have in flight, and a shard that does not respond counts as empty.
 """
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
@@ -78,13 +78,24 @@ class SubscriptionQuota:
         """The additions that this node is writing, by owner. They count against the limits."""
         self._registry = registry
         registry.declare(Limit.OVERLAPPING_PATTERNS, MAX_OVERLAPPING_PATTERNS)  # Only a new pattern has an overlap.
-        registry.register(Limit.LINKED_PATH_BYTES, self._measure_path_bytes)
+        registry.register(Limit.SUBSCRIPTIONS, lambda: Usage(len(index.by_name), MAX_SUBSCRIPTIONS))
+        self._register_per_owner(Limit.SUBSCRIPTIONS_PER_OWNER, MAX_SUBSCRIPTIONS_PER_OWNER, lambda _: 1)
+        self._register_per_owner(
+            Limit.LINKED_STREAMS, MAX_EXPLICIT_LINKS_PER_OWNER, lambda each: len(each.explicit_paths)
+        )
+        self._register_per_owner(
+            Limit.LINKED_PATH_BYTES, MAX_EXPLICIT_PATH_BYTES_PER_OWNER, lambda each: each.explicit_path_bytes
+        )
         shards.serve(USAGE, self._serve_usage)
 
-    def _measure_path_bytes(self) -> Usage:
-        owners = (owned for owner, owned in self._index.by_owner.items() if owner is not None)
-        sizes = (sum(each.explicit_path_bytes for each in owned.values()) for owned in owners)
-        return Usage(max(sizes, default=0), MAX_EXPLICIT_PATH_BYTES_PER_OWNER)
+    def _register_per_owner(self, limit: Limit, capacity: int, use_of: Callable[[IndexedSubscription], int]) -> None:
+        """Register a limit whose use is that of the fullest owner on this shard."""
+
+        def measure() -> Usage:
+            owners = (owned for owner, owned in self._index.by_owner.items() if owner is not None)
+            return Usage(max((sum(map(use_of, owned.values())) for owned in owners), default=0), capacity)
+
+        self._registry.register(limit, measure)
 
     @asynccontextmanager
     async def reserve(self, owner: str | None, addition: Addition) -> AsyncIterator[None]:
@@ -142,27 +153,31 @@ def _count_overlap(pattern: Pattern, owned: Collection[IndexedSubscription], add
 def _check(usage: _Usage, owner: str | None, addition: Addition, registry: LimitRegistry) -> None:
     if addition.subscriptions and usage.total >= MAX_SUBSCRIPTIONS:
         message = f"cluster has reached its limit of {MAX_SUBSCRIPTIONS} subscriptions"
-        raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", message)
+        raise _reject(Limit.SUBSCRIPTIONS, "TOO_MANY_SUBSCRIPTIONS", message, registry)
     if owner is None:
         return
     if addition.subscriptions and usage.subscriptions >= MAX_SUBSCRIPTIONS_PER_OWNER:
         message = f"the owner has reached its limit of {MAX_SUBSCRIPTIONS_PER_OWNER} subscriptions"
-        raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", message)
+        raise _reject(Limit.SUBSCRIPTIONS_PER_OWNER, "TOO_MANY_SUBSCRIPTIONS", message, registry)
     # The completion of an interrupted creation is already counted.
     if usage.overlap + addition.subscriptions > MAX_OVERLAPPING_PATTERNS:
-        registry.rejections[Limit.OVERLAPPING_PATTERNS] += 1
         message = (
             f"the owner has reached its limit of {MAX_OVERLAPPING_PATTERNS} subscriptions whose patterns can match "
             "the same stream; use a narrower pattern, delete a subscription, or create this one with the admin scope"
         )
-        raise SubscriptionError("TOO_MANY_SUBSCRIPTIONS", message)
+        raise _reject(Limit.OVERLAPPING_PATTERNS, "TOO_MANY_SUBSCRIPTIONS", message, registry)
     if addition.links and usage.links + addition.links > MAX_EXPLICIT_LINKS_PER_OWNER:
         message = f"an owner can link at most {MAX_EXPLICIT_LINKS_PER_OWNER} streams explicitly; use patterns"
-        raise SubscriptionError("INVALID_REQUEST", message)
+        raise _reject(Limit.LINKED_STREAMS, "INVALID_REQUEST", message, registry)
     if addition.links and usage.path_bytes + addition.path_bytes > MAX_EXPLICIT_PATH_BYTES_PER_OWNER:
-        registry.rejections[Limit.LINKED_PATH_BYTES] += 1
         message = (
             f"the paths that an owner links explicitly can have at most {MAX_EXPLICIT_PATH_BYTES_PER_OWNER} bytes "
             "in total; use patterns"
         )
-        raise SubscriptionError("INVALID_REQUEST", message)
+        raise _reject(Limit.LINKED_PATH_BYTES, "INVALID_REQUEST", message, registry)
+
+
+def _reject(limit: Limit, code: str, message: str, registry: LimitRegistry) -> SubscriptionError:
+    """Count a rejection, and return an error that names the limit as ``Overloaded`` does."""
+    registry.rejections[limit] += 1
+    return SubscriptionError(code, f"{message} (limit: {limit.label})", limit=limit.label)

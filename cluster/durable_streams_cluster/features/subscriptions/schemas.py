@@ -178,7 +178,13 @@ def base64url(data: bytes) -> str:
 
 def encode_error(error: SubscriptionError) -> bytes:
     """Encode a rejection."""
-    fields = {"code": error.code, "message": str(error), "current_holder": error.holder, "generation": error.generation}
+    fields = {
+        "code": error.code,
+        "message": str(error),
+        "current_holder": error.holder,
+        "generation": error.generation,
+        "limit": error.limit,
+    }
     return _encode({"error": {name: value for name, value in fields.items() if value is not None}})
 
 

@@ -136,7 +136,8 @@ async def _handle(method: _Method, principal: Principal, request: Message) -> Me
         validation.check_size("request", request.ByteSize(), validation.MAX_REQUEST_BYTES)
         return await method(principal, request)
     except SubscriptionError as rejection:
-        error = Error(code=_GENERAL_CODES.get(rejection.code, Error.SUBSCRIPTION), message=str(rejection))
+        general_code = _GENERAL_CODES.get(rejection.code, Error.SUBSCRIPTION)
+        error = Error(code=general_code, message=str(rejection), limit=rejection.limit or "")
         code = pb.SubscriptionError.Code.Value(rejection.code)
         error.detail.Pack(pb.SubscriptionError(code=code, holder=rejection.holder, generation=rejection.generation))
         raise RpcFailure(error) from None

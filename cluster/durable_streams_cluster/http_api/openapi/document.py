@@ -50,6 +50,7 @@ _ERROR = record(
         "error": record(
             {"code": STRING, "message": explain(STRING, "For people. Programs should test `code`.")},
             field=explain(STRING, "The header, parameter or part of the request that caused the error."),
+            limit=explain(STRING, "The name of the limit that has rejected the request."),
         )
     }
 )

@@ -212,3 +212,30 @@ async def test_wakes_rotate_among_owners_and_their_streams(monkeypatch: pytest.M
             for stream in grant["streams"]:
                 await node.write(stream["path"], 2)
             await node.ack(grant)
+
+
+@pytest.mark.parametrize(
+    ("constant", "limit"),
+    [
+        ("MAX_SUBSCRIPTIONS", Limit.SUBSCRIPTIONS),
+        ("MAX_SUBSCRIPTIONS_PER_OWNER", Limit.SUBSCRIPTIONS_PER_OWNER),
+        ("MAX_OVERLAPPING_PATTERNS", Limit.OVERLAPPING_PATTERNS),
+        ("MAX_EXPLICIT_LINKS_PER_OWNER", Limit.LINKED_STREAMS),
+        ("MAX_EXPLICIT_PATH_BYTES_PER_OWNER", Limit.LINKED_PATH_BYTES),
+    ],
+)
+async def test_rejection_names_and_counts_its_limit(
+    constant: str, limit: Limit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with subscription_node() as node:
+        registry = node.world.metrics.limit_registry
+        spec = webhook_spec(pattern="e/*", streams=["e/1"])
+        assert (await node.request("create", "first", spec, **EVE))[0] == 201
+        usage = registry.measure()[limit]
+        assert usage.capacity == getattr(quota, constant)
+        assert usage.used > 0 or limit is Limit.OVERLAPPING_PATTERNS
+        monkeypatch.setattr(quota, constant, 1)
+        _, response = await node.request("create", "second", spec, **EVE)
+        assert response["error"]["limit"] == limit.label
+        assert response["error"]["message"].endswith(f"(limit: {limit.label})")
+        assert registry.rejections == {limit: 1}
