@@ -53,7 +53,9 @@ def scrape_limits(server: Server, family: str) -> dict[str, float]:
 def test_node_exports_the_use_and_the_capacity_of_every_limit(deployment: Deployment) -> None:
     capacities = scrape_limits(deployment.node, "limit_capacity")
     # The attempts of a read are no resource, so that limit has only rejections.
-    assert [limit for limit in Limit if not capacities.get(limit.label)] == [Limit.READ_ATTEMPTS]
+    assert [limit for limit in Limit if limit.label not in capacities] == [Limit.READ_ATTEMPTS]
+    # The write queue is limited only while the node sheds load.
+    assert [label for label, capacity in capacities.items() if not capacity] == [Limit.WRITE_QUEUE.label]
     assert scrape_limits(deployment.node, "limit_used").keys() == capacities.keys()
 
 
