@@ -7,7 +7,6 @@ runs health checks and reclaims space.
 import asyncio
 import queue
 import threading
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -74,7 +73,7 @@ class Disk:
         threading.Thread(target=self._call, args=(self._kv.reclaim, done), name="reclaim", daemon=True).start()
 
     def close(self, timeout_s: float = 5.0) -> bool:
-        """End the threads after the queued work, blocking for at most ``timeout_s``.
+        """End the threads after the queued work, and give up on the first one that takes over ``timeout_s``.
 
         Returns:
             Whether the threads ended. If not, a hung call holds the store. The caller must then leave the store open
@@ -84,10 +83,11 @@ class Disk:
         for _ in self._readers:
             self._loads.put(None)
         threads = [self._thread, *self._readers]
-        deadline_s = time.monotonic() + timeout_s
         for thread in threads:
-            thread.join(max(0, deadline_s - time.monotonic()))
-        return not any(thread.is_alive() for thread in threads)
+            thread.join(timeout_s)
+            if thread.is_alive():
+                return False
+        return True
 
     def close_store(self, timeout_s: float = 10.0) -> bool:
         """Close the store, blocking for at most ``timeout_s``. Call this after ``close``.
