@@ -30,7 +30,7 @@ OUTLASTING_LIMITS = frozenset(
 )
 """The limits on state that is meant to outlast the requests that have caused it."""
 VIRTUAL_TIMEOUT_S = 60.0
-"""It exceeds the time after which a node gives up on a write."""
+"""The timeout in virtual time, which exceeds that of a write."""
 REAL_TIMEOUT_S = 10.0
 
 _is_in_request: ContextVar[bool] = ContextVar("is_in_request", default=False)

@@ -290,7 +290,7 @@ class Worker:
         except (BadRequestError, PermissionDeniedError) as error:
             if self._subscription:
                 raise
-            # Anyone who may use the wake stream can announce a subscription that is not meant for this worker.
+            # Any user of the wake stream can announce a subscription that is not meant for this worker.
             log.warning("cannot claim subscription; skipping it: %s", error, extra={"fields": {"subscription": name}})
             claim = None
         # Keep the key until there is a response: a retry with it receives the lease that the first attempt acquired.

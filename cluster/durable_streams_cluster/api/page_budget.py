@@ -116,7 +116,7 @@ class PageBudget:
         return result
 
     async def _acquire(self, holder: "_Holder", key: Hashable, size: int, memory_bytes: int) -> "_Charge":
-        """Make ``holder`` hold the charge of ``key``. A new charge waits until the principal has room for it."""
+        """Make ``holder`` hold the charge of ``key``. A new charge waits until the principal has capacity for it."""
         request = _Request(holder, key, current_principal.get(), size, memory_bytes)
         pages = self._classes[size_class(size)]
         if key in self._charges or pages.can_start(memory_bytes):
@@ -136,13 +136,13 @@ class PageBudget:
                 self._grant(pages)
 
     def _grant(self, pages: "_SizeClass") -> None:
-        """Start the waiting reads that have room now. A principal that is served moves to the end of the queue."""
+        """Start the waiting reads that have capacity now. A principal that is served moves to the end of the queue."""
         for principal, backlog in tuple(pages.backlogs.items()):
             waiting_count = len(backlog)
             while backlog:
                 granted, request = next(iter(backlog.items()))
                 if not granted.cancelled():
-                    if request.key not in self._charges and not pages.has_room(principal, request.memory_bytes):
+                    if request.key not in self._charges and not pages.has_capacity(principal, request.memory_bytes):
                         break
                     granted.set_result(self._hold(request))
                 del backlog[granted]
@@ -152,7 +152,7 @@ class PageBudget:
                     pages.backlogs[principal] = backlog
 
     def _hold(self, request: "_Request") -> "_Charge":
-        """Replace the hold of the request's task with one on the request's key, even if there is no room."""
+        """Replace the hold of the request's task with one on the request's key, even if there is no capacity."""
         charge = self._charges.get(request.key)
         if charge is None:
             pages = self._classes[size_class(request.size)]
@@ -198,11 +198,11 @@ class _SizeClass:
         """The waiting reads of each principal, in the order of the principals' turns."""
 
     def can_start(self, memory_bytes: int) -> bool:
-        """Return whether the current principal has room for a page, and no earlier read that waits."""
+        """Return whether the current principal has capacity for a page and no earlier read that waits."""
         principal = current_principal.get()
-        return principal not in self.backlogs and self.has_room(principal, memory_bytes)
+        return principal not in self.backlogs and self.has_capacity(principal, memory_bytes)
 
-    def has_room(self, principal: str | None, memory_bytes: int) -> bool:
+    def has_capacity(self, principal: str | None, memory_bytes: int) -> bool:
         """Return whether the principal may hold another page.
 
         The shares are those of ``FairCapacity``. But one page can exceed the whole capacity, so a principal's only page

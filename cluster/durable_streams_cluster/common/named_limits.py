@@ -76,7 +76,7 @@ class Limit(Enum):
     LINK_REQUESTS = (_CONNECTIONS, "requests on one link", "40,000")
     LINK_LIVE_READS = (_CONNECTIONS, "live reads on one link", "40,000")
     LINK_REPLY_BYTES = (_CONNECTIONS, "reply bytes queued on one link", "8 MiB")
-    CONTROL_LINK_BYTES = (_CONNECTIONS, "bytes of one gateway's calls in flight", "32 MiB")
+    CONTROL_LINK_BYTES = (_CONNECTIONS, "request bytes on one control link", "32 MiB")
 
     UNAUTHENTICATED_CONNECTIONS = (
         _UNAUTHENTICATED,

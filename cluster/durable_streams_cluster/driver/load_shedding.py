@@ -1,6 +1,6 @@
 """Detection of a standing queue of writes, and the queue length at which new writes must then be rejected.
 
-Without this, a queue can grow until every write commits only after its client has given up. The retries then keep the
+Without this, a queue can grow until every write commits only after its client has timed out. The retries then keep the
 queue full. The design follows CoDel (RFC 8289): it ignores a burst that drains, and reacts to a delay that persists.
 
 Delay alone does not show overload. During an election, or on a very slow disk, writes wait although rejecting some

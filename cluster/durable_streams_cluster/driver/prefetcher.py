@@ -18,7 +18,7 @@ from durable_streams_cluster.streams.commands import Append, Command
 MAX_CONCURRENT_READS = READER_THREADS * 3 // 4
 """Maximum number of loads for reads and background tasks. The other threads remain free for the replica."""
 MAX_CHECKED_KEYS = 4
-"""Of a longer list of keys, only this many are checked before all of them are loaded."""
+"""Maximum number of keys in a list that are checked to decide whether the list must be loaded."""
 MAX_REMEMBERED_COMMANDS = 4096
 PLANS_PER_BATCH = 32
 """Number of plans that ``load_all`` starts before it yields to the event loop."""

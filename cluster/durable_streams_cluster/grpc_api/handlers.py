@@ -249,7 +249,7 @@ class StreamsHandlers:
             )
         page = self.budget.admit(result)
         self._metrics.read_bytes += page.size
-        release_page()  # The task goes on to wait for the client, with only the response.
+        release_page()  # The task then waits for the client, and needs only the response.
         return codec.encode_page(page)
 
     # -------------------------------------------------------------------------------------------------- streaming RPCs

@@ -18,7 +18,7 @@ from durable_streams_cluster.http_api.headers import ALLOW_ANY_ORIGIN, Headers
 from durable_streams_cluster.http_api.responses import Header
 
 _PRIVATE_NAME = re.compile(rb"[^.]*|localhost\.|.+\.(localhost|internal)\.?|\d{1,3}(\.\d{1,3}){3}|\[[0-9a-f:.]+\]")
-"""The hosts that nobody can register in the public DNS: names without a dot, reserved domains and IP addresses."""
+"""The hosts that cannot be registered in the public DNS: names without a dot, reserved domains and IP addresses."""
 _LOCAL_ORIGIN = re.compile(
     rb"[a-z][a-z0-9+.-]*://(([a-z0-9_.-]+\.)?localhost\.?|127(\.\d{1,3}){3}|0\.0\.0\.0|\[::1?\])(:\d{1,5})?"
 )

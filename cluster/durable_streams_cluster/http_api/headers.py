@@ -19,7 +19,7 @@ DEPLOYMENT = b"stream-deployment"
 UNKNOWN_DEPLOYMENT = b"unknown"
 """The value of ``DEPLOYMENT`` with which a client asks for the deployment ID."""
 USER = b"stream-user"
-"""The header in which a backend names the user for whom it reads."""
+"""The header in which a backend names the end user of a read."""
 
 SINGLE_VALUED = frozenset(
     {

@@ -31,7 +31,7 @@ class TailCache:
         self.memory_bytes = 0
         """``size`` plus the most that readers can add by caching encodings on the pages."""
         self._page_sizes: deque[tuple[int, int]] = deque()
-        """What each page contributes to ``size`` and to ``memory_bytes``."""
+        """The contribution of each page to ``size`` and to ``memory_bytes``."""
 
     @property
     def end(self) -> Offset | None:

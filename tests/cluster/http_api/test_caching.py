@@ -48,7 +48,7 @@ def test_cursor_consists_of_interval_and_position() -> None:
 
 @given(st.lists(st.tuples(st.integers(-100_000, 100_000), st.integers(0, 10**9)), max_size=30))
 def test_echoed_cursor_always_increases(steps: list[tuple[int, int]]) -> None:
-    """It does even if the wall clock jumps backwards, or the stream is replaced by a shorter one."""
+    """The cursor increases even if the wall clock jumps backwards, or a shorter stream replaces the stream."""
     wall_ms, request_cursor, previous = EPOCH + 10**9, None, -1
     for step_ms, position in steps:
         wall_ms += step_ms

@@ -1,4 +1,4 @@
-"""What other websites can do with a node and a gateway that have no auth file."""
+"""Requests from other websites to a node and a gateway that have no auth file."""
 
 import re
 from collections.abc import Iterator

@@ -39,7 +39,7 @@ USAGE_TIMEOUT_S = 1.0
 
 
 class Addition(NamedTuple):
-    """What a request adds to the subscriptions of an owner."""
+    """The additions of one request to an owner's subscriptions."""
 
     subscriptions: int = 0
     links: int = 0

@@ -162,7 +162,7 @@ BODY_CODING = Header("Content-Encoding", "`gzip` if the body is compressed. The 
 ACCEPT_ENCODING = Header("Accept-Encoding", "Allow `gzip` or `zstd` for the response. Live reads are not compressed.")
 _USER = Header(
     "Stream-User",
-    "The user for whom a backend reads, in at most 64 bytes. Each user has separate limits. It requires the `delegate` "
+    "The end user of a backend's read, in at most 64 bytes. Each user has separate limits. It requires the `delegate` "
     "scope, and is ignored otherwise.",
 )
 EXTENDED_READ_OPTIONS = (

@@ -436,7 +436,7 @@ async def test_ignores_request_for_offset_that_stream_does_not_have(generations:
 
 @pytest.mark.parametrize("was_restarted", [True, False])
 async def test_new_leader_finds_request(was_restarted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It does so in the first round, however many other streams there are."""
+    """The first round finds the request, however many other streams there are."""
     monkeypatch.setattr(scan, "STREAMS_PER_ROUND", 2)
     async with running_compactor("") as world:
         await world.compact_due_streams()
