@@ -140,8 +140,8 @@ def _plan_grpc(limits: Limits, connection_bytes: int) -> dict[str, int]:
         "gRPC connections and calls": (
             grpc_connections(limits.max_connections) * connection_bytes + GRPC_CALLS * GRPC_CALL_BYTES
         ),
-        # The relay stops reading unfinished messages at one and a half times their budget.
-        "gRPC requests": 3 * grpc.unfinished_bytes // 2 + grpc.open_call_bytes,
+        # The relay pauses the largest senders at one and a half times the budget. The others add less than the rest.
+        "gRPC requests": 2 * grpc.unfinished_bytes + grpc.open_call_bytes,
         "gRPC live reads": MAX_READS_PER_NODE * SHARED_READ_BYTES + limits.shares.followed_stream_bytes,
         "gRPC clients without credentials": UnauthenticatedLimits.for_grpc(grpc).buffered_bytes,
     }

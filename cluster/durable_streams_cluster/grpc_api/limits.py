@@ -118,6 +118,7 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
 
     async def _reject_unknown_method(self, context: Context) -> None:
         if self._relay is not None and (connection := self._relay.by_peer.get(context.peer())) is not None:
+            _CallInput(context, connection).track()
             connection.count_rejected_call()
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "unknown method")
 
@@ -130,15 +131,13 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
             if connection is None:
                 return await self._call(method, _CallContext(context, method, None))
             current_connection.set(connection)
-            has_credentials = await self._authenticate(method, context)
-            connection.begin_call(is_authenticated=has_credentials)
-            try:
-                if has_credentials:
-                    with self._calls.hold():
-                        return await self._call(method, _CallContext(context, method, connection))
-                return await self._call_unauthenticated(method, context, connection)
-            finally:
-                connection.end_call()
+            call_input = _CallInput(context, connection)
+            call_input.track()
+            if not await self._authenticate(method, context):
+                return await self._call_unauthenticated(method, context, call_input)
+            connection.authenticate()
+            with self._calls.hold():
+                return await self._call(method, _CallContext(context, method, call_input))
         except (BadRequest, ClusterError) as error:
             if connection is not None:
                 connection.count_rejected_call()
@@ -155,14 +154,15 @@ class LimitsInterceptor(grpc.aio.ServerInterceptor):
         current_principal.set(principal.owner())
         return not principal.is_anonymous
 
-    async def _call_unauthenticated(self, method: "_Method", context: Context, connection: RelayedConnection) -> Any:
+    async def _call_unauthenticated(self, method: "_Method", context: Context, call_input: "_CallInput") -> Any:
+        connection = call_input.connection
         # A connection's first call is always admitted, so that a flood cannot fail a load balancer's health check.
         if connection.unauthenticated_calls and self._unauthenticated_calls >= self._limits.unauthenticated_calls:
             raise Overloaded(Limit.UNAUTHENTICATED_CALLS)
         connection.unauthenticated_calls += 1
         self._unauthenticated_calls += 1
         write = partial(self._write_unauthenticated, context, connection)
-        call_context = _UnauthenticatedCallContext(context, method, connection, write)
+        call_context = _UnauthenticatedCallContext(context, method, call_input, write)
         try:
             permit = asyncio.Event()
             connection.run_rate_limited(permit.set)
@@ -243,13 +243,48 @@ class _Method:
         self.request_type = GetMessageClass(descriptor.input_type)
 
 
+class _CallInput:
+    """The relay's view of one call; see ``RelayedCall``.
+
+    Attributes:
+        connection: The connection of the call.
+        expects_end: Whether the call's only request has been read, and nothing after it.
+    """
+
+    def __init__(self, context: Context, connection: RelayedConnection) -> None:
+        self._context = context
+        self.connection = connection
+        self.expects_end = False
+
+    def track(self) -> None:
+        """Report the call to the relay until gRPC has sent its status, which can be long after the handler returns."""
+        task = asyncio.current_task()
+        assert task is not None
+        self.connection.begin_call(self)
+        task.add_done_callback(lambda _: self.connection.end_call(self))
+
+    def check_end_of_input(self) -> None:
+        """Read past the only request. This is too slow to do for every call."""
+        if self.expects_end:
+            self.expects_end = False
+            asyncio.ensure_future(self._context.read()).add_done_callback(self._on_read)
+
+    def _on_read(self, read: asyncio.Future[Any]) -> None:
+        if read.cancelled() or read.exception() is not None:
+            return
+        if read.result() is grpc.aio.EOF:
+            self.connection.end_input(self)
+        else:
+            self.connection.abort()  # No gRPC client sends a second request.
+
+
 class _CallContext:
     """The context that a handler sees: gRPC's own, with reads and writes that are subject to the limits."""
 
-    def __init__(self, context: Context, method: _Method, connection: RelayedConnection | None) -> None:
+    def __init__(self, context: Context, method: _Method, call_input: _CallInput | None) -> None:
         self._context = context
         self._method = method
-        self._connection = connection
+        self._input = call_input
         self.write: Callable[[Message], Awaitable[None]] = context.write
         self._headers_sent: asyncio.Future[None] | None = None
 
@@ -281,6 +316,8 @@ class _CallContext:
         if data is grpc.aio.EOF:
             return data
         self._on_request(len(data))
+        if self._input is not None:
+            self._input.expects_end = not self._method.handler.request_streaming
         if self._method.is_public and len(data) > MAX_PUBLIC_REQUEST_BYTES:
             raise BadRequest("request", f"is larger than {MAX_PUBLIC_REQUEST_BYTES} bytes", TOO_LARGE)
         return decode_request(self._method.request_type, data)
@@ -294,8 +331,8 @@ class _CallContext:
         self._release(size)
 
     def _release(self, size: int) -> None:
-        if self._connection is not None:
-            self._connection.add_unfinished_bytes(-size)
+        if self._input is not None:
+            self._input.connection.add_unfinished_bytes(-size)
 
 
 class _UnauthenticatedCallContext(_CallContext):
@@ -309,12 +346,12 @@ class _UnauthenticatedCallContext(_CallContext):
         self,
         context: Context,
         method: _Method,
-        connection: RelayedConnection,
+        call_input: _CallInput,
         write: Callable[[Message], Awaitable[None]],
     ) -> None:
-        super().__init__(context, method, connection)
+        super().__init__(context, method, call_input)
         self.write = write
-        self._relayed = connection
+        self._relayed = call_input.connection
         self._held_bytes = 0
 
     async def read(self) -> Any:

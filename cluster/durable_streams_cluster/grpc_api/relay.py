@@ -5,15 +5,19 @@ stop reading from one, or to see how much of a message has arrived. Clients with
 the whole connection limit and any amount of memory. The relay owns the public port and forwards bytes to a gRPC
 server on a loopback port. It does not interpret them, so TLS and client certificates still end in gRPC. The interceptor
 in ``limits`` tells the relay which connections have authenticated and how many bytes have arrived as whole messages.
+
+The rest of the bytes are framing, or messages that gRPC holds because no handler has read them. The relay cannot tell
+which. It stops counting them only after every call that could hold them has ended, or has read its input to the end.
 """
 
 import asyncio
 import contextlib
 import math
 import socket
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import cast
+from typing import Protocol, cast
 
 from durable_streams_cluster.common.fairness import FairCapacity, current_principal
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits, UnauthenticatedLimits
@@ -32,15 +36,26 @@ loop to dispatch each. On a busy node with a single server, a call waited for 4.
 READ_BYTES = 256 * KIB
 BYTES_PER_PERMIT = 8 * KIB
 """Input of an unauthenticated connection that is forwarded per permit."""
+CAUTIOUS_READ_BYTES = 8 * KIB
+"""Replaces ``READ_BYTES`` while the relay is full, because it can pause a connection only after a read."""
 MAX_REJECTED_CALLS = 100
 """An unauthenticated connection is closed after this many rejected calls."""
 SWEEP_INTERVAL_S = 1.0
+"""Time that gRPC gets to pass a call to the interceptor, and that a call gets to end."""
 FLUSH_TIMEOUT_S = 5.0
 """Time that a client has to read the last bytes after gRPC has closed its connection."""
 STOP_TIMEOUT_S = 0.5
 
 current_connection: ContextVar["RelayedConnection | None"] = ContextVar("current_connection", default=None)
 """The connection of the call that is being served. It is None if there is no relay."""
+
+
+class RelayedCall(Protocol):
+    """A call in which gRPC may hold unread messages."""
+
+    def check_end_of_input(self) -> None:
+        """Call ``RelayedConnection.end_input`` soon, if the call has one request and the client has sent no more."""
+        ...
 
 
 class GrpcRelay:
@@ -66,6 +81,7 @@ class GrpcRelay:
         """Shared by all connections. Each copies its data before the next one reads."""
         self.unfinished_bytes = 0
         """The sum of ``RelayedConnection.unfinished_bytes`` over the authenticated connections."""
+        self._unfinished_bytes_by_principal = Counter[str | None]()
         self.connections_by_server: dict[int, int] = {}
         """The number of connections of each gRPC server, by its loopback port."""
         self._shed: list[RelayedConnection] = []
@@ -142,38 +158,77 @@ class GrpcRelay:
         if not self.connections:
             self._all_closed.set()
 
-    def shed_unfinished_messages(self, sender: "RelayedConnection") -> None:
-        """End the streaming calls of the connections with the most unfinished bytes, because the budget is exceeded.
+    @property
+    def is_full(self) -> bool:
+        """Whether the unfinished bytes exceed their budget so far that the relay pauses the largest senders."""
+        return self.unfinished_bytes > self.limits.unfinished_bytes * 3 // 2
 
-        The count is an upper bound, because it includes framing. Ending a call gracefully is harmless if the count is
-        too high: the client continues on a new call. Only real data can grow much further before the calls have ended,
-        and then the relay stops reading from its sender.
-        """
-        max_bytes = self.limits.unfinished_bytes
+    def add_unfinished_bytes(self, sender: "RelayedConnection", change: int) -> None:
+        """Adjust the count for an authenticated connection, and enforce the budget."""
+        by_principal = self._unfinished_bytes_by_principal
+        self.unfinished_bytes += change
+        by_principal[sender.principal] += change
+        if not by_principal[sender.principal]:
+            del by_principal[sender.principal]
+        if change <= 0 or self.unfinished_bytes <= self.limits.unfinished_bytes:
+            return
         if not self._shed:
-            excess = self.unfinished_bytes - max_bytes // 2
-            for connection in sorted(self.connections, key=lambda other: other.unfinished_bytes, reverse=True):
-                if excess <= 0:
-                    break
-                excess -= connection.unfinished_bytes
-                self.registry.rejections[Limit.UNFINISHED_GRPC_BYTES] += 1
-                self._shed.append(connection)
-                self._end_calls(connection.peer)
-            asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._finish_shedding)
-        if self.unfinished_bytes > max_bytes * 3 // 2 and sender.unfinished_bytes > MIB:
+            self._start_shedding()
+        # The principals that hold little continue, and share a quarter of the budget.
+        if self.is_full and by_principal[sender.principal] * len(by_principal) > self.limits.unfinished_bytes // 4:
             self._paused.add(sender)
             sender.set_allowance(0)
 
-    def _finish_shedding(self) -> None:
+    def _start_shedding(self) -> None:
+        """End the streaming calls of the connections with the most unfinished bytes.
+
+        The count is an upper bound, because it includes framing. Ending a call gracefully is harmless if the count is
+        too high: the client continues on a new call.
+        """
+        self._shed = self._select_largest_holders(keep_bytes=self.limits.unfinished_bytes // 2)
         for connection in self._shed:
-            self._end_calls(connection.peer)  # The calls that have started meanwhile.
-            connection.add_unfinished_bytes(-connection.unfinished_bytes)
+            self.registry.rejections[Limit.UNFINISHED_GRPC_BYTES] += 1
+            self._end_calls(connection.peer)
+        asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._shed_late_calls)
+
+    def _shed_late_calls(self) -> None:
+        """Repeat the shedding for the calls that had not reached their handlers, and note all that remain open."""
+        for connection in self._shed:
+            self._end_calls(connection.peer)
+            connection.start_recount()
+        asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._finish_shedding)
+
+    def _finish_shedding(self) -> None:
+        """Close the connections that still exceed the budget. Nothing else frees the messages of a stalled call."""
+        stalled = {connection for connection in self._shed if not connection.finish_recount()}
+        for connection in self._select_largest_holders(keep_bytes=self.limits.unfinished_bytes):
+            if connection in stalled:
+                connection.abort()
         for connection in self._paused:
             connection.set_allowance(math.inf)
-        self._shed, self._paused = [], set()
+        self._shed = []
+        self._paused = set()
+
+    def _select_largest_holders(self, keep_bytes: int) -> list["RelayedConnection"]:
+        """Return the connections without which ``keep_bytes`` remain, starting with the largest principal's."""
+
+        def rank(connection: RelayedConnection) -> tuple[int, int]:
+            return self._unfinished_bytes_by_principal[connection.principal], connection.unfinished_bytes
+
+        selected = []
+        excess = self.unfinished_bytes - keep_bytes
+        authenticated = [connection for connection in self.connections if connection.is_authenticated]
+        for connection in sorted(authenticated, key=rank, reverse=True):
+            if excess <= 0:
+                break
+            excess -= connection.unfinished_bytes
+            selected.append(connection)
+        return selected
 
     def _sweep(self) -> None:
         self.unauthenticated.trim()
+        for connection in self.connections:
+            connection.reset_count_if_idle()
         self._timer = asyncio.get_running_loop().call_later(SWEEP_INTERVAL_S, self._sweep)
 
 
@@ -186,6 +241,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
         principal: The principal whose share the connection counts against, if any.
         unfinished_bytes: Bytes that were forwarded to gRPC and have not reached a handler as a message, plus the
             requests that the handlers of calls without credentials still hold.
+        is_authenticated: Whether one of its calls has presented valid credentials.
         unauthenticated_calls: The number of open calls without credentials.
     """
 
@@ -199,9 +255,15 @@ class RelayedConnection(asyncio.BufferedProtocol):
         """Input that arrived before the connection to gRPC was established."""
         self._allowance: float = BYTES_PER_PERMIT
         self._is_server_full = False
-        self._is_authenticated = False
+        self.is_authenticated = False
         self._initial_permits = relay.unauthenticated.limits.initial_permits
-        self._open_calls = self._rejected_calls = 0
+        self._rejected_calls = 0
+        self._calls: set[RelayedCall] = set()
+        """The calls in which gRPC may hold unread messages."""
+        self._calls_before_recount: set[RelayedCall] = set()
+        self._bytes_since_recount = 0
+        self._is_active = False
+        """Whether input has arrived or a call has ended since the last sweep."""
         self.peer = ""
         self.server_port = 0
         self.principal: str | None = None
@@ -228,7 +290,8 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return a buffer for as many bytes as the connection may send now."""
-        return self._relay.read_buffer[: int(min(max(self._allowance, 1), READ_BYTES))]
+        max_bytes = CAUTIOUS_READ_BYTES if self._relay.is_full else READ_BYTES
+        return self._relay.read_buffer[: int(min(max(self._allowance, 1), max_bytes))]
 
     def buffer_updated(self, nbytes: int) -> None:
         """Forward the client's bytes."""
@@ -237,10 +300,12 @@ class RelayedConnection(asyncio.BufferedProtocol):
             self._early_data += data
         elif not self._server.is_closing():
             self._server.write(data)
-        if not self._is_authenticated:
+        if not self.is_authenticated:
             self.set_allowance(self._allowance - nbytes)
             if self._allowance <= 0:
                 self.run_rate_limited(self._renew_allowance)
+        self._is_active = True
+        self._bytes_since_recount += nbytes
         self.add_unfinished_bytes(nbytes)
 
     def pause_writing(self) -> None:
@@ -255,27 +320,38 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     # --- Called by the interceptor.
 
-    def begin_call(self, *, is_authenticated: bool) -> None:
-        """Record a new call. The first one with valid credentials lifts the budget of unauthenticated connections.
+    def begin_call(self, call: RelayedCall) -> None:
+        """Record a new call, even one that will be rejected."""
+        self._calls.add(call)
+
+    def end_input(self, call: RelayedCall) -> None:
+        """Record that gRPC holds no messages of a call, because its status was sent or all its input was read."""
+        self._calls.discard(call)
+        self._calls_before_recount.discard(call)
+        self._is_active = True
+
+    def end_call(self, call: RelayedCall) -> None:
+        """Record that gRPC has sent the status of a call, or that the client has cancelled it."""
+        self.end_input(call)
+        # The input of an unauthenticated connection is rate limited, so little of it waits for a handler.
+        if not (self.is_authenticated or self._calls):
+            self.add_unfinished_bytes(-self.unfinished_bytes)
+
+    def authenticate(self) -> None:
+        """Lift the budget of unauthenticated connections, because a call has presented valid credentials.
 
         Raises:
-            Overloaded: The current principal has used up its share of the connections. The call is not recorded.
+            Overloaded: The current principal has used up its share of the connections.
         """
-        if is_authenticated and not self._is_authenticated:
-            if (principal := current_principal.get()) is not None and self in self._relay.connections:
-                self._relay.shares.reserve(principal)
-                self.principal = principal
-            self._is_authenticated = True
-            self._relay.unauthenticated.discard(self)
-            self._relay.unfinished_bytes += self.unfinished_bytes
-            self.set_allowance(math.inf)
-        self._open_calls += 1
-
-    def end_call(self) -> None:
-        """Record the end of a call. Without calls, gRPC holds no messages."""
-        self._open_calls -= 1
-        if not self._open_calls:
-            self.add_unfinished_bytes(-self.unfinished_bytes)
+        if self.is_authenticated or self not in self._relay.connections:
+            return
+        if (principal := current_principal.get()) is not None:
+            self._relay.shares.reserve(principal)
+            self.principal = principal
+        self.is_authenticated = True
+        self._relay.unauthenticated.discard(self)
+        self.set_allowance(math.inf)
+        self._relay.add_unfinished_bytes(self, self.unfinished_bytes)
 
     def count_rejected_call(self) -> None:
         """Record a rejected call, and close an unauthenticated connection that has had too many."""
@@ -287,10 +363,8 @@ class RelayedConnection(asyncio.BufferedProtocol):
         """Adjust ``unfinished_bytes``, and enforce the budget that applies to the connection."""
         relay, change = self._relay, max(change, -self.unfinished_bytes)
         self.unfinished_bytes += change
-        if self._is_authenticated:
-            relay.unfinished_bytes += change
-            if change > 0 and relay.unfinished_bytes > relay.limits.unfinished_bytes:
-                relay.shed_unfinished_messages(self)
+        if self.is_authenticated:
+            relay.add_unfinished_bytes(self, change)
         elif self.unfinished_bytes > relay.limits.message_bytes + MIB:
             self.abort()
         else:
@@ -306,19 +380,39 @@ class RelayedConnection(asyncio.BufferedProtocol):
 
     def abort_if_unauthenticated(self) -> None:
         """Close the connection unless one of its calls has presented valid credentials."""
-        if not self._is_authenticated:
+        if not self.is_authenticated:
             self.abort()
 
     # --- Called by the relay and by the gRPC side.
 
     def abort(self) -> None:
         """Close both sides and discard their unsent bytes."""
-        self._relay.remove(self)
         self.add_unfinished_bytes(-self.unfinished_bytes)
+        self._relay.remove(self)
         self.transport.abort()
         if self._server is not None:
             self._server.abort()
             self._server = None
+
+    def start_recount(self) -> None:
+        """Note the calls that could hold the bytes which are counted now."""
+        self._calls_before_recount = set(self._calls)
+        self._bytes_since_recount = 0
+        for call in self._calls_before_recount:
+            call.check_end_of_input()
+
+    def finish_recount(self) -> bool:
+        """Stop counting the bytes from before :meth:`start_recount`. Return False instead if a call may hold them."""
+        if self._calls_before_recount:
+            return False
+        self.add_unfinished_bytes(min(self._bytes_since_recount - self.unfinished_bytes, 0))
+        return True
+
+    def reset_count_if_idle(self) -> None:
+        """Stop counting all bytes if the connection has had no call and no input since the last sweep."""
+        if self.unfinished_bytes and not (self._calls or self._is_active):
+            self.add_unfinished_bytes(-self.unfinished_bytes)
+        self._is_active = False
 
     def set_allowance(self, size: float) -> None:
         """Set how many more bytes are read from the client."""
@@ -358,7 +452,7 @@ class RelayedConnection(asyncio.BufferedProtocol):
             self.abort()
 
     def _renew_allowance(self) -> None:
-        if not self._is_authenticated:
+        if not self.is_authenticated:
             self.set_allowance(BYTES_PER_PERMIT)
 
     def _update_reading(self) -> None:

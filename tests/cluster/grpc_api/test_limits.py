@@ -12,7 +12,8 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from durable_streams_client import tokens
 from durable_streams_cluster.common.limits import KIB, MIB, GrpcLimits, Limits
-from durable_streams_cluster.grpc_api import limits, sender, write
+from durable_streams_cluster.common.named_limits import Limit
+from durable_streams_cluster.grpc_api import limits, relay, sender, write
 from durable_streams_cluster.grpc_api.relay import MAX_REJECTED_CALLS
 from durable_streams_proto.v1 import streams_pb2 as pb
 from durable_streams_proto.v1.streams_pb2_grpc import StreamsStub
@@ -241,6 +242,39 @@ async def test_ends_write_calls_when_unfinished_messages_exceed_the_budget(monke
         assert [await client.status(call) for call in calls] == [OK] * 3
         assert not bystander.done()
         bystander.cancel()
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+@pytest.mark.parametrize("method", [WATCH_TOPOLOGY, WATCH, READ])
+async def test_closes_connection_whose_surplus_messages_exceed_the_budget(
+    method: str, is_complete: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the relay stopped counting the messages, although the calls that held them stayed open."""
+    monkeypatch.setattr(relay, "SWEEP_INTERVAL_S", 0.1)
+    request = pb.ReadRequest(path="a").SerializeToString() if method == READ else b""
+    async with secured(unfinished_bytes=2 * MIB) as node, raw_grpc_connection(node.target) as client:
+        await node.world.streams.submit(append("a", bytes(100 * KIB)))  # More than the client's window.
+        send_surplus = client.send_large_message if is_complete else client.send_unfinished_message
+        surplus: Any = bytes(800 * KIB) if is_complete else 800 * KIB
+        for _ in range(3):
+            call = client.open_call(method, token_metadata("read:a"))
+            await client.send_large_message(call, request)
+            await send_surplus(call, surplus)
+        await client.wait_closed()
+        await authenticated_head(node.stub)
+
+
+async def test_framing_that_exceeds_the_budget_does_not_end_a_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay, "SWEEP_INTERVAL_S", 0.1)
+    metadata = (*token_metadata("read:a"), ("padding", "x" * 5 * KIB))  # Too large for header compression.
+    async with secured(unfinished_bytes=64 * KIB) as node:
+        registry = node.world.metrics.limit_registry
+        watch = node.stub.WatchTopology(pb.TopologyRequest(), metadata=metadata)
+        await watch.read()
+        while registry.rejections[Limit.UNFINISHED_GRPC_BYTES] < 2:
+            await node.stub.Head(pb.HeadRequest(path="a"), metadata=metadata)
+        assert not watch.done()
+        watch.cancel()
 
 
 async def test_unread_anonymous_responses_have_their_own_limit() -> None:
