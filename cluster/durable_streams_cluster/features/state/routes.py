@@ -61,9 +61,12 @@ class StateView:
             del probe
             release_page()
         for max_bytes in HISTORY_LIMITS:
-            with contextlib.suppress(_HistoryTooLargeError):
-                async with self._queue.permit(max_bytes):
-                    return await self._read(path, until, max_bytes)
+            try:
+                with contextlib.suppress(_HistoryTooLargeError):
+                    async with self._queue.permit(max_bytes):
+                        return await self._read(path, until, max_bytes)
+            finally:
+                release_page()  # The holders of the next class's permits may be waiting for its memory.
         message = f"needs more than {MAX_HISTORY_BYTES // MIB} MiB of history; enable compact-state"
         raise BadRequest("view", message, "too_large")
 
