@@ -24,13 +24,16 @@ def is_disconnect(error: Exception) -> bool:
 
 
 def _drop_tracebacks(error: BaseException | None) -> None:
-    """Free the frames of an aborted call, and with them its request.
+    """Free the frames of an aborted or cancelled call, and with them its request.
 
-    gRPC stores the error in the call's state, to which the frames refer. Only a full garbage collection, which is rare,
-    would free that cycle.
+    gRPC stores the error in the call's state, to which the frames refer, and task groups and timeouts form similar
+    cycles. Only a full garbage collection, which is rare, would free them.
     """
     while error is not None:
         error.__traceback__ = None
+        if isinstance(error, BaseExceptionGroup):
+            for member in error.exceptions:
+                _drop_tracebacks(member)
         error = error.__context__
 
 
@@ -44,8 +47,12 @@ class DisconnectGuard:
         """Serve a client-streaming call with ``behavior``, which reads the requests from the context."""
         try:
             response = await behavior(context)
+        except asyncio.CancelledError as error:
+            _drop_tracebacks(error)
+            raise
         except Exception as error:
             if is_disconnect(error):
+                _drop_tracebacks(error)
                 # After a normal return, gRPC would try to send a status, which would fail too.
                 raise asyncio.CancelledError from error
             if isinstance(error, grpc.aio.AbortError):

@@ -251,7 +251,7 @@ class FollowCall:
                 await self._handle_batch(batch)
                 del batch  # Release it, because the wait for the next one may be long.
         except BadRequest as error:
-            self.end(error)
+            self.end(error.with_traceback(None))  # The traceback refers to the batch and to this call, a cycle.
         self._is_input_closed = True
         self._state_changed.set()
 
