@@ -86,7 +86,7 @@ nodes:
       memory: 1Gi
     limits:
       # -- Memory limit. It should cover the ceiling that `durable-streams config check` prints.
-      memory: 3Gi
+      memory: 5Gi
   persistence:
     # -- Size of each node's volume. An upgrade cannot change it; see docs/operations/kubernetes.md.
     size: 20Gi
@@ -203,7 +203,7 @@ gateway:
       memory: 768Mi
     limits:
       # -- Memory limit. It should cover the ceiling that `durable-streams config check-gateway` prints.
-      memory: 2Gi
+      memory: 3Gi
   autoscaling:
     # -- Create a HorizontalPodAutoscaler for the gateways.
     enabled: false

@@ -107,10 +107,16 @@ class MemoryShares:
     """The gRPC messages that have not arrived completely. ``GrpcLimits`` raises it to the size of two messages."""
     open_call_bytes: int
     """The requests that open gRPC calls hold."""
+    unread_body_bytes: int
+    """The HTTP request bodies that no handler is reading: those of pipelined requests, and of GET and HEAD requests."""
     followed_stream_bytes: int
     """The streams that multiplexed reads track, and separately those of ``WatchPrefix`` calls."""
     awareness_bytes: int
     """The retained Yjs awareness updates."""
+    yjs_merge_bytes: int
+    """The decoded updates of one Yjs merge, in a subprocess. More updates are merged in several parts."""
+    proxy_body_bytes: int
+    """The request bodies that the proxy holds until their upstream servers respond."""
     state_index_bytes: int
     """The index of one state compaction, at 32 bytes per changed row. More rows need several compactions."""
 
@@ -130,8 +136,11 @@ class MemoryShares:
             cold_object_bytes=min(budget // 32, MAX_COLD_OBJECT_BYTES),
             unfinished_grpc_bytes=budget // 8,
             open_call_bytes=budget // 16,
+            unread_body_bytes=budget // 16,
             followed_stream_bytes=budget // 16,
             awareness_bytes=budget // 16,
+            yjs_merge_bytes=budget // 2,
+            proxy_body_bytes=budget // 4,
             state_index_bytes=budget // 8,
         )
 
@@ -142,6 +151,9 @@ class MemoryShares:
 
 
 _DEFAULT_SHARES = MemoryShares.from_budget(DEFAULT_MEMORY_BUDGET)
+
+YJS_SEGMENT_BYTES = 16 * MIB
+"""Maximum size of the updates that one merge adds to a segment, and the size at which a segment is complete."""
 
 RESERVED_PREFIX = "__ds/"
 """Path prefix of internal streams, which clients cannot access (PROTOCOL 6)."""

@@ -68,6 +68,7 @@ class Limit(Enum):
     READS_PER_REQUEST = (_READS, "open streams in one request", "1,000")
 
     HTTP_CONNECTIONS = (_CONNECTIONS, "HTTP connections", "10,000 (`max-connections`)")
+    UNREAD_BODY_BYTES = (_CONNECTIONS, "body bytes of pipelined requests and of reads", _SHARE)
     GRPC_CONNECTIONS = (_CONNECTIONS, "gRPC connections", "1,000, or 1/8 of `max-connections`")
     GRPC_CALLS = (_CONNECTIONS, "open gRPC calls", "10,000")
     SLOW_GRPC_REQUESTS = (_CONNECTIONS, "slowly arriving gRPC requests", _SHARE)
@@ -96,6 +97,7 @@ class Limit(Enum):
     LINKED_PATH_BYTES = (_SUBSCRIPTIONS, "bytes of paths that one owner's subscriptions link explicitly", "8 MiB")
 
     PROXY_REQUESTS = (_OTHER, "upstream requests in flight", "1,000 (`proxy.max-requests`)")
+    PROXY_BODY_BYTES = (_OTHER, "body bytes of upstream requests", _SHARE)
     REVOKED_SUBJECTS = (_OTHER, "revoked subjects", "100,000")
     BACKUPS = (_OTHER, "backups in progress", "1")
     READ_ATTEMPTS = (_OTHER, "attempts to read a stream that is being trimmed", "A few for each read")

@@ -7,6 +7,7 @@ from durable_streams_cluster.common.limits import (
     KIB,
     MAX_READS_PER_NODE,
     MIB,
+    YJS_SEGMENT_BYTES,
     GrpcLimits,
     Limits,
     UnauthenticatedLimits,
@@ -21,17 +22,26 @@ IDLE_PROCESS_BYTES = 90 * MIB
 FIXED_CACHE_BYTES = 96 * MIB
 """The caches and queues whose sizes do not depend on the budget: paths, principals, stream metadata, producer states,
 decoded blocks, notifications and messages to peers."""
-STATE_VIEW_BYTES = 56 * MIB
-"""The materialization of the largest history that ``view=state`` reads."""
+STATE_VIEW_BYTES = 142 * MIB
+"""The materializations of ``view=state``: two of the largest history in each size class."""
 SIZE_CLASS_BYTES = 2 * MIB
 """The largest page of the smaller size class."""
 PAGE_EXPANSION = 5
 """The memory of a page with all its cached encodings, as a multiple of its size."""
 CONNECTION_BYTES = 24 * KIB
 TLS_CONNECTION_BYTES = 64 * KIB
-GRPC_CALL_BYTES = 16 * KIB
-SHARED_READ_BYTES = 4 * KIB
-"""One live read in a ``Follow`` call or in a multiplexed read."""
+GRPC_CALL_BYTES = 48 * KIB
+"""One open call. Measured: 31 to 40 KiB, depending on the method, plus up to 8 KiB of metadata."""
+FOLLOW_READ_BYTES = 6 * KIB
+"""One live read in a ``Follow`` call. Measured: 5.4 KiB, if no other read follows its stream."""
+MULTIPLEXED_READ_BYTES = 11 * KIB
+"""One live read in a multiplexed read. Measured: 10.4 KiB, if no other read follows its stream."""
+YJS_PROCESS_BYTES = 24 * MIB
+"""An idle subprocess that validates or merges Yjs updates."""
+YJS_PAYLOAD_COPIES = 4
+"""The number of copies of the encoded updates that such a subprocess holds."""
+PROXY_REQUEST_BYTES = 256 * KIB
+"""The read buffer, the recorder's buffer and the connection of one upstream request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +97,8 @@ def plan_memory(config: Config | GatewayConfig) -> MemoryPlan:
         cache_bytes = limits.shares.tail_cache_bytes
         shares["Pages of other processes"] = cache_bytes + _plan_held_pages(cache_bytes // 2, limits)
     shares |= _plan_requests(limits, connection_bytes)
+    if config.proxy.secrets:
+        shares["Proxy"] = config.proxy.max_requests * PROXY_REQUEST_BYTES + limits.shares.proxy_body_bytes
     if isinstance(config, Config) or config.grpc is not None:
         shares |= _plan_grpc(limits, connection_bytes)
     shares = {name: process_count * size for name, size in shares.items()}
@@ -103,6 +115,12 @@ def _plan_storage(config: Config) -> dict[str, int]:
         "Memtables": 4 * shares.flush_bytes,
         "Pages": shares.page_cache_bytes + _plan_held_pages(shares.page_bytes, config.limits),
         "Index of a state compaction": shares.state_index_bytes,
+        # One subprocess for each of three size classes. The smallest class needs little for its decoded updates.
+        "Yjs compaction": (
+            3 * YJS_PROCESS_BYTES
+            + 2 * shares.yjs_merge_bytes
+            + YJS_PAYLOAD_COPIES * (YJS_SEGMENT_BYTES + max(YJS_SEGMENT_BYTES, config.limits.max_append_bytes))
+        ),
     }
     if config.shards > 1:
         plan["Inherited data of forks"] = shares.inherited_bytes
@@ -123,11 +141,15 @@ def _plan_requests(limits: Limits, connection_bytes: int) -> dict[str, int]:
         "Writes in flight": 3 * limits.max_inflight_bytes,
         # Three size classes each have half of the limit.
         "Yjs updates and awareness": 3 * limits.max_inflight_bytes // 2 + shares.awareness_bytes,
+        "Yjs validation": 3 * YJS_PROCESS_BYTES + YJS_PAYLOAD_COPIES * limits.max_append_bytes,
         # Stalled responses are dropped at three times the budget. The reserves of principals add one append.
         "Unsent responses": 3 * limits.max_unsent_bytes + limits.max_append_bytes,
         "State views": STATE_VIEW_BYTES,
-        "Multiplexed reads": MAX_READS_PER_NODE * SHARED_READ_BYTES + shares.followed_stream_bytes,
+        "Multiplexed reads": MAX_READS_PER_NODE * MULTIPLEXED_READ_BYTES + shares.followed_stream_bytes,
         "HTTP connections": limits.max_connections * connection_bytes,
+        "HTTP request heads and unread bodies": (
+            limits.max_connections * limits.max_header_bytes + shares.unread_body_bytes
+        ),
         "HTTP clients without credentials": (
             UnauthenticatedLimits.for_http(limits).buffered_bytes + limits.max_append_bytes
         ),
@@ -142,6 +164,6 @@ def _plan_grpc(limits: Limits, connection_bytes: int) -> dict[str, int]:
         ),
         # The relay pauses the largest senders at one and a half times the budget. The others add less than the rest.
         "gRPC requests": 2 * grpc.unfinished_bytes + grpc.open_call_bytes,
-        "gRPC live reads": MAX_READS_PER_NODE * SHARED_READ_BYTES + limits.shares.followed_stream_bytes,
+        "gRPC live reads": MAX_READS_PER_NODE * FOLLOW_READ_BYTES + limits.shares.followed_stream_bytes,
         "gRPC clients without credentials": UnauthenticatedLimits.for_grpc(grpc).buffered_bytes,
     }

@@ -22,6 +22,7 @@ from uvicorn.protocols.utils import get_local_addr, get_remote_addr, is_ssl
 
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.common.clock import Clock
+from durable_streams_cluster.common.errors import Overloaded
 from durable_streams_cluster.common.fairness import FairCapacity
 from durable_streams_cluster.common.limits import KIB, MIB, Limits, UnauthenticatedLimits, max_lingering
 from durable_streams_cluster.common.named_limits import Limit, Usage
@@ -30,7 +31,7 @@ from durable_streams_cluster.http_api.auth import CERT_NAMES_KEY, ON_AUTHENTICAT
 from durable_streams_cluster.http_api.cors import is_allowed_host, is_forbidden_write
 from durable_streams_cluster.http_api.fast_path import FastRequest
 from durable_streams_cluster.http_api.responses import Header, problem
-from durable_streams_cluster.http_server.exchange import App, Exchange, ResponseState
+from durable_streams_cluster.http_server.exchange import READ_METHODS, App, Exchange, ResponseState
 from durable_streams_cluster.http_server.request_head import is_valid_host, split_target, without_upgrade
 from durable_streams_cluster.net.listener import acked_bytes_while_sending
 from durable_streams_cluster.net.unauthenticated import UnauthenticatedPool
@@ -70,6 +71,13 @@ REJECTIONS = {
     405: _serialize_rejection(405, "method_not_allowed", "the server does not support CONNECT", (b"allow", METHODS)),
     408: _serialize_rejection(408, "request_timeout", "the request head was not received within the timeout"),
     414: _serialize_rejection(414, "target_too_long", "the request target is too long"),
+    429: _serialize_rejection(
+        429,
+        "overloaded",
+        Overloaded(Limit.UNREAD_BODY_BYTES).problem,
+        (b"retry-after", b"1"),
+        limit=Limit.UNREAD_BODY_BYTES.label,
+    ),
     431: _serialize_rejection(431, "head_too_large", "the request head is too large"),
     503: _serialize_rejection(
         503,
@@ -106,6 +114,8 @@ class SharedState(ResponseState):
         registry.register(Limit.HTTP_CONNECTIONS, lambda: Usage(len(self.connections), limits.max_connections))
         self.shares = FairCapacity(Limit.HTTP_CONNECTIONS, limits.max_connections, registry)
         """The authenticated connections, each charged to the principal of its first request with credentials."""
+        self.unread_bodies = FairCapacity(Limit.UNREAD_BODY_BYTES, limits.shares.unread_body_bytes, registry)
+        """The bodies that no handler is reading. One read can buffer 256 KiB before the connection can pause."""
         self.tasks: set[asyncio.Task[None]] = set()
         """The running ASGI requests."""
         self.total_requests = 0
@@ -237,6 +247,7 @@ class Connection(asyncio.Protocol):
         principal: The principal whose share the connection counts against, if any.
         backlog: Input that waits for a permit.
         is_request_waiting: Whether ``active_exchange`` waits for a permit.
+        unread_bytes, unread_principal: What the connection has reserved in ``SharedState.unread_bodies``, and for whom.
     """
 
     # CPython accesses the attributes of an instance more slowly if there are more than 30 and they are not slots.
@@ -270,6 +281,8 @@ class Connection(asyncio.Protocol):
         "tls_drain",
         "transport",
         "unparsed_bytes",
+        "unread_bytes",
+        "unread_principal",
         "url",
         "valid_host",
     )
@@ -308,6 +321,8 @@ class Connection(asyncio.Protocol):
         self.initial_permits = server_state.unauthenticated.limits.initial_permits
         self.backlog = bytearray()
         self.is_request_waiting = False
+        self.unread_bytes = 0
+        self.unread_principal: str | None = None
 
     # --- Transport callbacks.
 
@@ -354,6 +369,8 @@ class Connection(asyncio.Protocol):
         self.active_exchange = self.pending_exchange = None
         self.connection_scope.pop(ON_AUTHENTICATED_KEY, None)
         self.backlog.clear()
+        if self.unread_bytes:
+            self._release_unread_bytes()
         state = self.server_state
         state.connections.discard(self)
         state.unauthenticated.discard(self)
@@ -451,6 +468,8 @@ class Connection(asyncio.Protocol):
         if exchange.response_complete:
             return
         self.unparsed_bytes = 0
+        if self.pipeline or exchange.method in READ_METHODS:
+            self._reserve_unread_bytes(len(body))
         if not exchange.body:
             exchange.body = body
         elif isinstance(exchange.body, bytearray):
@@ -484,6 +503,8 @@ class Connection(asyncio.Protocol):
         state = self.server_state
         state.total_requests += 1
         self.since_ms = state.now_ms
+        if self.unread_bytes:
+            self._release_unread_bytes()
         if not (self.flow.read_paused or self.pipeline) or self.transport.is_closing():
             return
         self.flow.resume_reading()
@@ -529,7 +550,9 @@ class Connection(asyncio.Protocol):
             if waited_s * 1000 >= LINGER_MS and not self._is_draining_tls(now_ms):
                 self.abort("")
         elif self.is_busy:
-            return  # The application enforces its own timeouts.
+            # The application enforces its own timeouts, but a paused transport notices no disconnect.
+            if self.flow.read_paused and self._is_reset():
+                self.abort("")
         elif not self.in_head:
             if waited_s >= limits.header_timeout_s:
                 self.abort("408")  # The request was answered, but its body never ended.
@@ -656,6 +679,29 @@ class Connection(asyncio.Protocol):
         if self.unparsed_bytes > self.max_head_bytes and not self.in_head:
             self._check_stuck_body()
 
+    def _reserve_unread_bytes(self, size: int) -> None:
+        if self.is_unauthenticated:
+            return  # The budget of unauthenticated connections applies.
+        if not self.unread_bytes:
+            self.unread_principal = self.principal
+        state = self.server_state
+        try:
+            state.unread_bodies.reserve(self.unread_principal, size)
+        except Overloaded as error:
+            state.metrics.limit_registry.rejections[error.limit] += 1
+            raise _RejectedError(429) from None
+        self.unread_bytes += size
+
+    def _release_unread_bytes(self) -> None:
+        """Keep only the reservation for the requests that are still queued."""
+        queued_bytes = min(sum(len(exchange.body) for exchange in self.pipeline), self.unread_bytes)
+        self.server_state.unread_bodies.release(self.unread_principal, self.unread_bytes - queued_bytes)
+        self.unread_bytes = queued_bytes
+
+    def _is_reset(self) -> bool:
+        tcp = self.transport.get_extra_info("socket")
+        return tcp is not None and tcp.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
+
     def _create_parser(self) -> httptools.HttpRequestParser:
         parser = httptools.HttpRequestParser(self)
         # Ignore the input after a request with ``connection: close``. A parse error would prevent its response.
@@ -723,8 +769,8 @@ class Connection(asyncio.Protocol):
             except httptools.HttpParserUpgrade as stop:  # Parse the request again, without its upgrade offer.
                 data = self._without_upgrade(bytes(data[cast("int", stop.args[0]) :]))
             except httptools.HttpParserError as error:
-                cause = error.__context__
-                self.reject(cause.status if isinstance(cause, _RejectedError) else 400)
+                # A variable for the cause would form a cycle with its traceback, which would keep ``data`` alive.
+                self.reject(error.__context__.status if isinstance(error.__context__, _RejectedError) else 400)
         exchange = self.pending_exchange
         if exchange is not None and not (exchange.more_body and self._should_await_body(exchange)):
             self.pending_exchange = None

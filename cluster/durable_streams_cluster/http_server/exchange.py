@@ -34,6 +34,7 @@ MAX_JOIN_BYTES = 128 * 1024
 """Maximum size of a body chunk that is copied into one buffer with its framing."""
 MAX_COALESCED_BYTES = 4 * 1024
 """Maximum body size of a coalesced response. It is small, because the response budget does not count these bytes."""
+READ_METHODS = frozenset({"GET", "HEAD"})
 
 _UNTIL_CLOSE = -1
 """Content length of a body that ends when the connection closes (HTTP/1.0)."""
@@ -161,7 +162,7 @@ class Exchange(msgspec.Struct, eq=False):
 
     def cancel_on_disconnect(self, task: asyncio.Task[None]) -> None:
         """Cancel the request's task if the client disconnects, unless the request is a write, which must finish."""
-        if self.method in ("GET", "HEAD"):
+        if self.method in READ_METHODS:
             self.task = task
 
     async def receive(self) -> dict[str, Any]:
@@ -198,6 +199,8 @@ class Exchange(msgspec.Struct, eq=False):
             scope[WATCH_DISCONNECT_KEY] = self.flow.resume_reading  # A paused transport notices no disconnect.
         failure: Exception | None = None
         try:
+            if self.flow.write_paused:  # No budget would count a response that waits behind an unread one.
+                await self.flow.drain()
             await app(scope, self.receive, self.send)
         except ResponseAborted:
             self._close_incomplete()
@@ -381,6 +384,7 @@ class Exchange(msgspec.Struct, eq=False):
 
     def _complete(self) -> None:
         self.response_complete = True
+        self.body = b""  # An idle connection keeps its last exchange.
         if self.receiver is not None:
             self.receiver.set()
         if not self.keep_alive and (self.is_body_declined or not self.more_body):

@@ -6,7 +6,7 @@ nodes:
   replicas: 5
   antiAffinity: hard
   config: {memory-budget: 2GiB, sse-lifetime: 90s, log: {level: debug}, prefixes: {logs/: {ttl: 7d}}}
-  resources: {requests: {cpu: "2", memory: 3Gi}, limits: {memory: 6Gi}}
+  resources: {requests: {cpu: "2", memory: 3Gi}, limits: {memory: 9Gi}}
   persistence: {size: 200Gi, storageClass: fast, annotations: {example.com/backup: "yes"}}
   podAnnotations: {example.com/note: "on"}
   podLabels: {team: streams}

@@ -12,7 +12,7 @@ from durable_streams_cluster.config import memory_plan
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.memory_plan import MemoryPlan, plan_memory
 from durable_streams_cluster.config.node import Config
-from durable_streams_cluster.features.state.routes import MAX_HISTORY_BYTES
+from durable_streams_cluster.features.state.routes import HISTORY_LIMITS, MAX_CONCURRENT_READS
 from durable_streams_cluster.service import inherited
 from durable_streams_cluster.storage import stream_reader
 from tests.support.memory_shares import override_shares
@@ -27,7 +27,7 @@ def plan_node(file_text: str = "") -> MemoryPlan:
 
 @pytest.mark.parametrize("share", sorted({field.name for field in fields(MemoryShares)} - SHARES_WITH_OWN_LIMIT))
 def test_ceiling_includes_every_share(share: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    file_text = 'shards = 2\nbucket = "s3://streams/data"'
+    file_text = 'shards = 2\nbucket = "s3://streams/data"\n' + f'proxy.secret = "{"s" * 32}"'
     before = plan_node(file_text).ceiling_bytes
     override_shares(monkeypatch, **{share: 10_000 * MIB})
     assert plan_node(file_text).ceiling_bytes > before + 10_000 * MIB
@@ -45,7 +45,7 @@ def test_allowances_cover_the_fixed_sizes() -> None:
     assert fixed_bytes < memory_plan.FIXED_CACHE_BYTES
     assert MAX_EXPANSION <= memory_plan.PAGE_EXPANSION
     assert SIZE_CLASS_LIMITS[1] <= memory_plan.SIZE_CLASS_BYTES
-    assert 7 * MAX_HISTORY_BYTES <= memory_plan.STATE_VIEW_BYTES
+    assert 7 * MAX_CONCURRENT_READS * sum(HISTORY_LIMITS) <= memory_plan.STATE_VIEW_BYTES
 
 
 def test_ceiling_shrinks_with_the_limits() -> None:

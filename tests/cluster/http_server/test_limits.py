@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import struct
 from dataclasses import replace
 from typing import Any
 
@@ -18,6 +19,7 @@ from tests.cluster.http_server.harness import (
     serving,
     wait_until,
 )
+from tests.support.memory_shares import override_shares
 
 pytestmark = pytest.mark.loop("uvloop", timeout_s=10)
 
@@ -319,3 +321,55 @@ async def test_rejection_following_head_request_has_body() -> None:
         assert (await client.reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200 ")
         client.send(b"nonsense\r\n\r\n")
         assert await client.status() == 400
+
+
+# --- Requests that wait behind another one.
+
+LARGE_POST = b"POST /large HTTP/1.1\r\nhost: a\r\ncontent-length: 30000\r\n\r\n" + bytes(30_000)
+
+
+async def test_limits_bodies_of_pipelined_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    override_shares(monkeypatch, unread_body_bytes=40_000)
+    gate = GatedApp()
+    async with serving(gate) as world:
+        first, second = await world.connect(), await world.connect()
+        first.send(GET + LARGE_POST)
+        await wait_until(lambda: world.server.state.unread_bodies.used == 30_000)
+        second.send(GET + LARGE_POST)
+        assert await second.read_until_closed() == b""
+        gate.open.set()
+        assert [await first.status(), await first.status()] == [200, 200]
+        assert world.server.state.unread_bodies.used == 0
+
+
+async def test_pipelined_request_waits_until_the_previous_response_is_sent() -> None:
+    paths = []
+
+    async def app(scope: Any, _receive: Any, send: Any) -> None:
+        paths.append(scope["path"])
+        await send({"type": "http.response.start", "status": 200})
+        await send({"type": "http.response.body", "body": bytes(8 << 20)})
+
+    async with serving(app) as world:
+        client, other = await world.connect(), await world.connect()
+        client.send(GET * 2)
+        await wait_until(lambda: bool(paths))
+        assert await other.get() == 200
+        assert len(paths) == 2
+        assert [await client.status(), await client.status()] == [200, 200]
+
+
+async def test_sweep_notices_reset_while_reading_is_paused() -> None:
+    gate = GatedApp()
+    async with serving(gate) as world:
+        client = await world.connect()
+        client.send(GET)
+        await wait_until(lambda: gate.request_count == 1)
+        client.send(GET)
+        await wait_until(lambda: world.connections[0].flow.read_paused)
+        tcp = client.writer.get_extra_info("socket")
+        tcp.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        client.writer.transport.abort()
+        while world.connections:
+            world.advance_time(0)
+            await asyncio.sleep(0)

@@ -265,7 +265,7 @@ spec:
           timeoutSeconds: 5
         resources:
           limits:
-            memory: 768Mi
+            memory: 3Gi
           requests:
             cpu: 250m
             memory: 768Mi
@@ -379,7 +379,7 @@ spec:
         name: backup
         resources:
           limits:
-            memory: 1Gi
+            memory: 5Gi
           requests:
             cpu: 500m
             memory: 1Gi
@@ -485,7 +485,7 @@ spec:
         name: backup
         resources:
           limits:
-            memory: 1Gi
+            memory: 5Gi
           requests:
             cpu: 500m
             memory: 1Gi
@@ -1030,7 +1030,7 @@ spec:
           timeoutSeconds: 5
         resources:
           limits:
-            memory: 1Gi
+            memory: 5Gi
           requests:
             cpu: 500m
             memory: 1Gi
@@ -1259,7 +1259,7 @@ spec:
           timeoutSeconds: 5
         resources:
           limits:
-            memory: 1Gi
+            memory: 5Gi
           requests:
             cpu: 500m
             memory: 1Gi

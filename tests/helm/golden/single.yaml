@@ -196,7 +196,7 @@ spec:
           timeoutSeconds: 5
         resources:
           limits:
-            memory: 1Gi
+            memory: 5Gi
           requests:
             cpu: 500m
             memory: 1Gi

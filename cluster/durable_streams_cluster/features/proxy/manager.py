@@ -69,6 +69,8 @@ class ResponseManager:
         self._outcomes = {outcome.value: 0 for outcome in ResponseOutcome}
         self._permits = FairCapacity(Limit.PROXY_REQUESTS, config.max_requests, registry)
         """One permit for each pending request and for each recorder."""
+        self.request_bodies = FairCapacity(Limit.PROXY_BODY_BYTES, limits.shares.proxy_body_bytes, registry)
+        """A handler holds its request's body here for as long as it refers to the body."""
         self._permit_released = asyncio.Event()
         self._draining = False
         self.metadata = ResponseMetadataStore(streams)

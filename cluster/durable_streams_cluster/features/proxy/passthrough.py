@@ -59,23 +59,28 @@ class PassthroughApi:
     async def _forward(self, request: Request, _target: None, principal: Principal) -> None:
         """Forward a request and stream the response, which counts as a live read."""
         with principal.live_read():
-            await self._relay(request, principal)
+            response_id = await self._start_response(request, principal)
+            if response_id is not None:
+                await self._send_recorded_body(response_id, request.receive, request.send)
+                await request.send({"type": "http.response.body", "body": b""})
 
-    async def _relay(self, request: Request, principal: Principal) -> None:
+    async def _start_response(self, request: Request, principal: Principal) -> str | None:
+        """Send the response's head and return the ID of its recording, or send all of it if it is not recorded."""
         target = self._resolve_target(request)
         body = await self._host.read_body(request, principal, is_forwarded=True)
         auth, request_headers = self._host.auth, forwarding.passthrough_request_headers(request.scope["headers"])
-        async with self._responses.request(principal, auth, request.method, target, request_headers, body) as upstream:
-            upstream_headers = forwarding.response_headers(upstream.headers)
-            response_id, locations = await self._try_recording(request, upstream, upstream_headers, principal)
-            relayed = relay.rename_reserved(upstream_headers, is_passthrough=True)
-            headers = [*COMMON, SANDBOX, *relay.expose([*locations, *relayed])]
-            if response_id is None:  # No recorder takes over the permit, and the upstream connection stays in use.
-                await relay.send_unrecorded(upstream, upstream.status, headers, request.send, self._max_bytes)
-                return
+        sending = self._responses.request(principal, auth, request.method, target, request_headers, body)
+        with self._responses.request_bodies.hold(len(body)):
+            async with sending as upstream:
+                upstream_headers = forwarding.response_headers(upstream.headers)
+                response_id, locations = await self._try_recording(request, upstream, upstream_headers, principal)
+                relayed = relay.rename_reserved(upstream_headers, is_passthrough=True)
+                headers = [*COMMON, SANDBOX, *relay.expose([*locations, *relayed])]
+                if response_id is None:  # No recorder takes over the permit, and the upstream connection stays in use.
+                    await relay.send_unrecorded(upstream, upstream.status, headers, request.send, self._max_bytes)
+                    return None
         await request.send({"type": "http.response.start", "status": upstream.status, "headers": headers})
-        await self._send_recorded_body(response_id, request.receive, request.send)
-        await request.send({"type": "http.response.body", "body": b""})
+        return response_id
 
     def _resolve_target(self, request: Request) -> Target:
         name, slash, rest = request.path[len(paths.PASSTHROUGH) :].decode("latin-1").partition("/")

@@ -125,6 +125,12 @@ class ProxyApi:
     async def _create(self, request: Request, _response_id: str, principal: Principal) -> Response | None:
         method, target = self._parse_upstream_request(request.scope["headers"])
         body = await self._host.read_body(request, principal, is_forwarded=True)
+        with self._responses.request_bodies.hold(len(body)):
+            return await self._forward(request, principal, method, target, body)
+
+    async def _forward(
+        self, request: Request, principal: Principal, method: str, target: Target, body: bytes
+    ) -> Response | None:
         auth, request_headers = self._host.auth, forwarding.proxy_request_headers(request.scope["headers"])
         name = request.headers.get(REQUEST_NAME)
         claim = self._responses.open_claim(principal, name) if name else None

@@ -14,7 +14,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection, Iterator
 
-from durable_streams_cluster.common.limits import MIB
+from durable_streams_cluster.common.limits import MIB, YJS_SEGMENT_BYTES
 from durable_streams_cluster.driver.handle import COMMAND_OVERHEAD_BYTES, GroupHandle
 from durable_streams_cluster.features.yjs.merge_process import MergePool
 from durable_streams_cluster.features.yjs.paths import BINARY, EMPTY_UPDATE, LOG_PREFIX
@@ -27,8 +27,6 @@ from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.outcomes import Appended
 from durable_streams_cluster.telemetry.metrics import Metric, counter
 
-MAX_MERGE_BYTES = 16 * MIB
-"""Maximum size of the updates that one merge adds to a segment, and the size at which a segment is complete."""
 MAX_RECORD_BYTES = MIB
 """Approximate limit on one compacted record, unless it holds a single larger update."""
 MAX_TRACKED_DOCUMENTS = 10_000
@@ -142,10 +140,10 @@ class DocumentCompactor:
         total_bytes, scanned_bytes = data_bytes_before(meta, upto), 0
         segment, unmerged = list[bytes](), bytearray()
         async for _, body in scan_appends(self._group, ref, meta, 0, upto):
-            if unmerged and len(unmerged) + len(body) > MAX_MERGE_BYTES:
+            if unmerged and len(unmerged) + len(body) > YJS_SEGMENT_BYTES:
                 segment, unmerged = await self._merge(segment, unmerged), bytearray()
                 segment_end = first_position + (upto - first_position) * scanned_bytes // total_bytes
-                if sum(map(len, segment)) > MAX_MERGE_BYTES and segment_end > position:
+                if sum(map(len, segment)) > YJS_SEGMENT_BYTES and segment_end > position:
                     async for record in pack_into_last_append(segment, position, segment_end):
                         yield record
                     segment, position = [], segment_end

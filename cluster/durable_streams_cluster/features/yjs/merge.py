@@ -39,20 +39,30 @@ MAX_JOINED_LENGTH = 64 * KIB
 """Length beyond which items are not joined, so that the result can be split into several updates."""
 ITEM_OVERHEAD_BYTES = 16
 """Estimated encoded size of an item without its content."""
+ENTRY_MEMORY_BYTES = 400
+ELEMENT_MEMORY_BYTES = 50
+CLIENT_MEMORY_BYTES = 1100
+"""Memory that a merge needs for each item or deleted range, list element and client. Each can be a few bytes long."""
 REPLACEMENT_CHAR = "\N{REPLACEMENT CHARACTER}"
 """Replacement for each half of a surrogate pair that was split."""
 JOINABLE_KINDS = (GC, DELETED, TEXT, *LIST_KINDS)
 """Item kinds that can be joined."""
 
 
-def merge(updates: Iterable[bytes], max_bytes: int) -> list[bytes]:
+class MergeTooLargeError(Exception):
+    """Updates that would take too much memory to merge at once."""
+
+
+def merge(updates: Iterable[bytes], max_bytes: int, max_memory_bytes: int = sys.maxsize) -> list[bytes]:
     """Merge updates into one, or into several if the result exceeds about ``max_bytes``.
 
     The result is always a single update if the document contains formatted text.
 
     Raises:
+        MergeTooLargeError: The decoded updates would take more than ``max_memory_bytes``.
         ValueError: An update is malformed.
     """
+    memory_bytes = 0
     items_by_client: dict[int, list[Item]] = {}
     deleted: dict[int, list[tuple[int, int]]] = {}
     for update in updates:
@@ -61,6 +71,11 @@ def merge(updates: Iterable[bytes], max_bytes: int) -> list[bytes]:
                 deleted.setdefault(entry.client, []).append((entry.clock, entry.clock + entry.length))
             else:
                 _insert_item(items_by_client.setdefault(entry.client, []), entry)
+                if not isinstance(entry.content, str):
+                    memory_bytes += ELEMENT_MEMORY_BYTES * len(entry.content)
+            memory_bytes += ENTRY_MEMORY_BYTES
+            if memory_bytes + CLIENT_MEMORY_BYTES * (len(items_by_client) + len(deleted)) > max_memory_bytes:
+                raise MergeTooLargeError
     delete_set = {client: _merge_ranges(ranges) for client, ranges in deleted.items()}
     kept = {
         client: list(_join_runs(_apply_deletions(items, delete_set.get(client, []))))

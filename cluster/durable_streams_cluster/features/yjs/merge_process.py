@@ -10,6 +10,7 @@ from asyncio.subprocess import Process
 
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.work_queue import SIZE_CLASSES, WorkQueue, size_class
+from durable_streams_cluster.features.yjs import merge_worker
 from durable_streams_cluster.features.yjs.merge_worker import MERGE, OK, VALIDATE, encode_message
 from durable_streams_proto import lib0
 
@@ -21,9 +22,10 @@ REQUEST_TIMEOUT_S = 120.0
 class MergePool:
     """One subprocess for each size class, so that a small request never waits for a large one."""
 
-    def __init__(self) -> None:
+    def __init__(self, merge_bytes: int) -> None:
+        """Create the pool. ``merge_bytes`` is each subprocess's memory for decoded updates."""
         self._queue = WorkQueue()
-        self._processes = [_MergeProcess() for _ in SIZE_CLASSES]
+        self._processes = [_MergeProcess(merge_bytes) for _ in SIZE_CLASSES]
 
     async def merge(self, updates: bytes) -> list[bytes]:
         """Merge updates into a few equivalent ones. Every input and output update is length-prefixed.
@@ -56,7 +58,8 @@ class MergePool:
 class _MergeProcess:
     """Handle to one subprocess, which is started on demand. Calls must not overlap."""
 
-    def __init__(self) -> None:
+    def __init__(self, merge_bytes: int) -> None:
+        self._merge_bytes = merge_bytes
         self._process: Process | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
 
@@ -90,7 +93,7 @@ class _MergeProcess:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         if self._process is None or self._process.returncode is not None:
-            command = (sys.executable, "-m", "durable_streams_cluster.features.yjs.merge_worker")
+            command = (sys.executable, "-m", merge_worker.__name__, str(self._merge_bytes))
             pipe = asyncio.subprocess.PIPE
             self._process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
         stdin, stdout = self._process.stdin, self._process.stdout

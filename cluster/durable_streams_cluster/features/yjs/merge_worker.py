@@ -2,9 +2,11 @@
 
 Requests and responses consist of a kind byte, a four-byte big-endian length and a payload. The payload of a request is
 a sequence of length-prefixed updates. A response has the kind ``+`` with the result, or ``-`` with an error message.
-The process handles one request at a time and exits at the end of its input.
+The process handles one request at a time and exits at the end of its input. Its argument is the memory for decoded
+updates, in bytes.
 """
 
+import contextlib
 import os
 import sys
 from typing import BinaryIO
@@ -25,24 +27,35 @@ def encode_message(kind: bytes, payload: bytes) -> bytes:
     return kind + len(payload).to_bytes(4, "big") + payload
 
 
-def handle_request(kind: bytes, payload: bytes) -> bytes:
-    """Execute a request and return the payload of its response.
+def handle_request(kind: bytes, payload: bytes, merge_bytes: int = sys.maxsize) -> bytes:
+    """Execute a request and return the payload of its response. ``merge_bytes`` limits a merge's memory.
 
     Raises:
         ValueError: An update is invalid.
     """
     updates = lib0.iter_updates(payload)
     if kind == MERGE:
-        return b"".join(map(lib0.frame, merge.merge(updates, TARGET_UPDATE_BYTES)))
+        return b"".join(map(lib0.frame, _merge_in_parts(list(updates), merge_bytes)))
     validate_updates(updates)
     return b""
 
 
-def main(stdin: BinaryIO, stdout: BinaryIO) -> None:
+def _merge_in_parts(updates: list[bytes], merge_bytes: int) -> list[bytes]:
+    """Merge the updates. If the memory does not suffice, merge each half, or keep a single update as it is."""
+    with contextlib.suppress(merge.MergeTooLargeError):
+        return merge.merge(updates, TARGET_UPDATE_BYTES, merge_bytes)
+    if len(updates) == 1:
+        return updates
+    middle = len(updates) // 2
+    return _merge_in_parts(updates[:middle], merge_bytes) + _merge_in_parts(updates[middle:], merge_bytes)
+
+
+def main(stdin: BinaryIO, stdout: BinaryIO, merge_bytes: int) -> None:
     """Serve requests until the end of the input."""
     while header := stdin.read(5):
         try:
-            response = encode_message(OK, handle_request(header[:1], stdin.read(int.from_bytes(header[1:], "big"))))
+            payload = stdin.read(int.from_bytes(header[1:], "big"))
+            response = encode_message(OK, handle_request(header[:1], payload, merge_bytes))
         except Exception as error:  # A bad update must not affect later requests.
             response = encode_message(FAILED, f"{type(error).__name__}: {error}".encode())
         stdout.write(response)
@@ -51,4 +64,4 @@ def main(stdin: BinaryIO, stdout: BinaryIO) -> None:
 
 if __name__ == "__main__":
     os.nice(NICE)
-    main(sys.stdin.buffer, sys.stdout.buffer)
+    main(sys.stdin.buffer, sys.stdout.buffer, int(sys.argv[1]))  # noqa: TID251 - This is an entry point.

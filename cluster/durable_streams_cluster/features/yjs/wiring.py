@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from durable_streams_cluster.features.interface import Contribution, Feature, GatewayContext, NodeContext
 from durable_streams_cluster.features.yjs import openapi
@@ -39,7 +40,7 @@ def _serve_documents(context: NodeContext | GatewayContext, validator: MergePool
     )
 
 
-def build_on_node(context: NodeContext, create_pool: Callable[[], MergePool] = MergePool) -> Contribution:
+def build_on_node(context: NodeContext, create_pool: Callable[[], MergePool]) -> Contribution:
     """Build the feature on a node. ``create_pool`` is called once for validation and once for compaction."""
     config, api = context.config, _serve_documents(context, create_pool())
     # Compaction has its own subprocesses, because a merge is slow and must not delay the validation of writes.
@@ -55,4 +56,11 @@ def build_on_node(context: NodeContext, create_pool: Callable[[], MergePool] = M
     )
 
 
-FEATURE = Feature(on_node=build_on_node, on_gateway=lambda context: _serve_documents(context, MergePool()))
+def _pool_factory(context: NodeContext | GatewayContext) -> Callable[[], MergePool]:
+    return partial(MergePool, context.config.limits.shares.yjs_merge_bytes)
+
+
+FEATURE = Feature(
+    on_node=lambda context: build_on_node(context, _pool_factory(context)),
+    on_gateway=lambda context: _serve_documents(context, _pool_factory(context)()),
+)

@@ -9,9 +9,10 @@ from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
 from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout
 from durable_streams_cluster.streams.commands import Append, RenewLease
 from durable_streams_cluster.streams.outcomes import ProducerFenced
-from tests.cluster.features.proxy.servers import FakeResponse, ProxyProcess
+from tests.cluster.features.proxy.servers import CREATE_REQUEST, FakeResponse, ProxyProcess
 from tests.support.asgi import Exchange
 from tests.support.divert import divert
+from tests.support.memory_shares import override_shares
 from tests.support.virtual_time_node import World, settle, start_node
 
 pytestmark = pytest.mark.loop("virtual")
@@ -197,3 +198,20 @@ async def test_shutdown_completes_or_fails_responses_in_flight() -> None:
         (b"some more", b"complete", b"true"),
         (b"some", b"error", b"true"),
     ]
+
+
+@pytest.mark.parametrize("head", [CREATE_REQUEST.strip(), "POST /x/model/chat"])
+async def test_limits_bodies_that_wait_for_upstream(head: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: only the number of requests was limited, so their bodies could take 16 GB."""
+    override_shares(monkeypatch, proxy_body_bytes=150)
+    unfinished = FakeResponse()
+    proxy = ProxyProcess(await start_leased_node(), unfinished, FakeResponse().end())
+    proxy.upstream.delay_s = 1
+    request = f"{head}\n\n{'x' * 100}"
+    await proxy.start_request(request)
+    assert b"proxy_body_bytes" in (await proxy.start_request(request)).body
+    await asyncio.sleep(2)  # The first response is still being recorded, but its request's body is gone.
+    await proxy.start_request(request)
+    await asyncio.sleep(2)
+    assert len(proxy.upstream.requests) == 2
+    unfinished.end()

@@ -11,7 +11,7 @@ class InlineMerger(MergePool):
     """Merger that runs on the event loop, after a delay of ``delay_s()`` seconds."""
 
     def __init__(self, delay_s: Callable[[], float] = lambda: 0.0) -> None:
-        super().__init__()
+        super().__init__(merge_bytes=0)
         self._delay_s = delay_s
 
     async def _call(self, kind: bytes, updates: bytes) -> bytes:

@@ -156,7 +156,7 @@ async def test_compacts_large_last_append() -> None:
 
 
 async def test_compacts_large_backlog_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compactor, "MAX_MERGE_BYTES", 5_000)
+    monkeypatch.setattr(compactor, "YJS_SEGMENT_BYTES", 5_000)
     async with running_compactor() as world:
         world.world.driver.group.notifier._listeners.clear()
         await world.write(20_000)
@@ -173,7 +173,7 @@ async def test_compacts_large_backlog_in_batches(monkeypatch: pytest.MonkeyPatch
 
 async def test_compacts_append_larger_than_batch_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the compactor looped forever without merging the oversized append."""
-    monkeypatch.setattr(compactor, "MAX_MERGE_BYTES", 5_000)
+    monkeypatch.setattr(compactor, "YJS_SEGMENT_BYTES", 5_000)
     async with running_compactor() as world:
         await world.write(2 * THRESHOLD_BYTES)
         await asyncio.sleep(1)
@@ -190,7 +190,7 @@ async def test_bounds_records_and_merges_if_last_append_is_tiny(
     monkeypatch: pytest.MonkeyPatch, max_merge_bytes: int
 ) -> None:
     """Regression: a three-byte last append made three records of the whole document, which crashed the leader."""
-    monkeypatch.setattr(compactor, "MAX_MERGE_BYTES", max_merge_bytes)
+    monkeypatch.setattr(compactor, "YJS_SEGMENT_BYTES", max_merge_bytes)
     monkeypatch.setattr(compactor, "MAX_RECORD_BYTES", 1_000)
     async with running_compactor() as world:
         merged_sizes = list[int]()

@@ -7,7 +7,9 @@ import signal
 import pytest
 
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.limits import MIB
 from durable_streams_cluster.features.yjs import merge_process as module
+from durable_streams_cluster.features.yjs.merge import merge
 from durable_streams_cluster.features.yjs.merge_process import MergePool
 from durable_streams_proto import lib0 as frames
 from tests.client.yjs.writers import Writer, contents
@@ -30,7 +32,7 @@ def decode_text(merged: list[bytes]) -> str:
 
 
 async def test_merges_and_validates_updates() -> None:
-    merger = MergePool()
+    merger = MergePool(64 * MIB)
     try:
         assert decode_text(await merger.merge(BODY)) == "abc" * 3
         await merger.validate(BODY)
@@ -44,7 +46,7 @@ async def test_merges_and_validates_updates() -> None:
 
 
 async def test_cancelled_request_does_not_corrupt_next_response() -> None:
-    merger = MergePool()
+    merger = MergePool(64 * MIB)
     try:
         await merger.validate(BODY)
         request = asyncio.ensure_future(merger.validate(BODY))
@@ -57,7 +59,7 @@ async def test_cancelled_request_does_not_corrupt_next_response() -> None:
 
 
 async def test_restarts_after_crash() -> None:
-    merger = MergePool()
+    merger = MergePool(64 * MIB)
     try:
         await merger.validate(BODY)
         process = merger._processes[0]._process
@@ -74,7 +76,7 @@ async def test_restarts_after_crash() -> None:
 
 
 async def test_small_request_does_not_wait_for_large_one() -> None:
-    merger, large_body = MergePool(), BODY * 5_000
+    merger, large_body = MergePool(64 * MIB), BODY * 5_000
     try:
         await merger.validate(large_body)
         (process,) = (handle._process for handle in merger._processes if handle._process is not None)
@@ -91,7 +93,7 @@ async def test_small_request_does_not_wait_for_large_one() -> None:
 
 async def test_exits_when_idle() -> None:
     original_timeout_s, module.IDLE_TIMEOUT_S = module.IDLE_TIMEOUT_S, 0.0
-    merger = MergePool()
+    merger = MergePool(64 * MIB)
     try:
         await merger.validate(BODY)
         process = merger._processes[0]._process
@@ -102,3 +104,15 @@ async def test_exits_when_idle() -> None:
     finally:
         module.IDLE_TIMEOUT_S = original_timeout_s
         await merger.aclose()
+
+
+@pytest.mark.parametrize(("merge_bytes", "part_count"), [(MIB, 1), (2000, 2), (0, 3)])
+async def test_merges_in_parts_if_the_memory_does_not_suffice(merge_bytes: int, part_count: int) -> None:
+    """Regression: a merge took 100 times the size of its input, outside every budget."""
+    merger = MergePool(merge_bytes)
+    try:
+        merged = await merger.merge(BODY)
+    finally:
+        await merger.aclose()
+    assert len(merged) == part_count
+    assert merge(frames.split(b"".join(merged)), MIB) == merge(UPDATES, MIB)
