@@ -16,6 +16,7 @@ class RawGrpcConnection:
         self._h2 = H2Connection()
         self._h2.initiate_connection()
         self._statuses: dict[int, int] = {}
+        self._has_response = False
         self.is_closed = False
         self.pings_received = 0
 
@@ -62,6 +63,16 @@ class RawGrpcConnection:
             await self._receive()
         return next((self._statuses[stream] for stream in streams if stream in self._statuses), None)
 
+    async def wait_for_response(self) -> None:
+        """Wait for the response headers of any call, or until the connection closes."""
+        while not (self._has_response or self.is_closed):
+            await self._receive()
+
+    async def drain(self) -> None:
+        """Wait until the kernel has accepted everything that was sent. Raises ConnectionError."""
+        self._writer.transport.set_write_buffer_limits(0)
+        await self._writer.drain()
+
     async def wait_closed(self) -> None:
         while not self.is_closed:
             await self._receive()
@@ -75,6 +86,7 @@ class RawGrpcConnection:
             if isinstance(event, PingReceived):
                 self.pings_received += 1
             elif isinstance(event, ResponseReceived | TrailersReceived):
+                self._has_response = True
                 for name, value in event.headers:
                     if name == b"grpc-status":
                         self._statuses[event.stream_id] = int(value)

@@ -1,6 +1,7 @@
 """Every HTTP route and RPC against every access check, on a node and through a standalone gateway.
 
 To cover a new route or RPC, add a row to ``HTTP`` or ``RPCS``. The first word of a row's key names the route or RPC.
+``test_endpoint_coverage`` fails until it has one, and the abuse test attacks it with the row's request.
 To let gateways call a new method on their control link, add it to ``GATEWAY_METHODS``.
 """
 
@@ -463,7 +464,6 @@ async def find_violations(deployment: Deployment, server: str, table: Mapping[st
 @pytest.mark.parametrize("server", ["node", "gateway"])
 async def test_every_http_route_enforces_every_check(server: str, tmp_path: Path) -> None:
     async with running_deployment(tmp_path) as deployment:
-        assert {name.split()[0] for name in HTTP} == set(deployment.apps[server].route_names)
         violations = await find_violations(deployment, server, HTTP)
     assert not violations, "\n".join(violations)
 

@@ -53,8 +53,9 @@ class HttpRequest:
     headers: dict[str, str]
     body: bytes
 
-    def head(self) -> bytes:
-        headers = {"host": "node", **self.headers, "content-length": str(len(self.body)), "connection": "close"}
+    def head(self, *, keep_alive: bool = False) -> bytes:
+        headers = {"host": "node", **self.headers, "content-length": str(len(self.body))}
+        headers["connection"] = "keep-alive" if keep_alive else "close"
         lines = [f"{self.method} {self.target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
         return "\r\n".join([*lines, "", ""]).encode()
 

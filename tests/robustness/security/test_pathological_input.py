@@ -7,12 +7,11 @@ longest event loop stalls and the requests that were in flight; the goal is to s
 import asyncio
 import contextlib
 import itertools
-import json
 import multiprocessing
 import re
 import time
 import urllib.request
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from http.client import HTTPConnection
 from pathlib import Path
@@ -21,16 +20,14 @@ from typing import Any
 import grpc
 import httpx
 import pytest
-from aiohttp import web
-from google.protobuf import descriptor_pool
-from google.protobuf.message_factory import GetMessageClass
 
 from durable_streams_cluster.common.limits import DEFAULT_MEMORY_BUDGET, KIB, MIB
-from tests.cluster.server.access_harness import BINARY, OK, Endpoint, Tenant, auth_file
+from tests.cluster.server.access_harness import OK, Endpoint, Tenant, auth_file
 from tests.cluster.server.test_access_table import HOLDER_HEADERS, HTTP, METADATA_HEADER, RPCS, STREAM, Row, json_stream
+from tests.robustness.security.abuse.endpoints import JSON, CapturingTenant
+from tests.robustness.security.abuse.testbed import upstream_server
 from tests.robustness.security.pathological import HttpRequest, http_variants, rpc_variants
 from tests.support.cluster_process import PORT_STRIDE, LocalCluster, is_running, running_cluster
-from tests.support.multiplex import URL as MULTIPLEX_URL
 from tests.support.server_process import LOOPBACK, free_ports, peak_resident_mb
 
 TIMEOUT_S = 60
@@ -39,7 +36,6 @@ MAX_ERROR_BYTES = 4 * KIB
 OVERHEAD_MB = 128
 """Memory that a node needs in addition to its budget."""
 PROBE_INTERVAL_S = 0.02
-JSON = "application/json"
 
 ROWS: Mapping[str, Row] = {
     **HTTP,
@@ -66,33 +62,6 @@ ROWS: Mapping[str, Row] = {
     ),
     "Streams.Read tail": Row(lambda t: t.rpc("Streams.Read", path=f"{t.name}/json", tail=1), "", setup=json_stream),
 }
-
-
-class Captured(Exception):
-    """Carries the request that a row was about to send."""
-
-
-class CapturingTenant(Tenant):
-    """A tenant that sends its setup requests, and raises ``Captured`` instead of sending the next one."""
-
-    is_capturing = False
-
-    async def send(self, line: str, headers: Mapping[str, str] | None = None, **body: Any) -> httpx.Response:
-        if not self.is_capturing:
-            return await super().send(line, headers, **body)
-        method, target = line.format(t=self.name).split()
-        content = json.dumps(body["json"]).encode() if "json" in body else body.get("content", b"")
-        all_headers = {"authorization": self.bearer(), "content-type": BINARY, **(headers or {})}
-        raise Captured(method, HttpRequest(method, target, all_headers, content))
-
-    async def multiplex(self, body: object) -> str:
-        return await self.http(f"POST {MULTIPLEX_URL}", {"content-type": JSON}, json=body)
-
-    async def rpc(self, name: str, **fields: Any) -> str:
-        method = descriptor_pool.Default().FindMethodByName(f"durable_streams.v1.{name}")
-        raise Captured(
-            f"/{method.containing_service.full_name}/{method.name}", GetMessageClass(method.input_type)(**fields)
-        )
 
 
 class Attacker:
@@ -129,11 +98,10 @@ class Attacker:
         tenant = CapturingTenant(endpoint, f"t{next(self._tenant_ids)}")
         assert await tenant.http(f"PUT {STREAM}", content=b"data") == OK
         assert row.setup is None or await row.setup(tenant) == OK
-        tenant.is_capturing = True
-        with pytest.raises(Captured) as captured:
-            await row.send(tenant)
-        tenant.is_capturing = False
-        return tenant, captured.value.args[0], captured.value.args[1]
+        request = await tenant.capture(row)
+        if isinstance(request, HttpRequest):
+            return tenant, request.method, request
+        return tenant, request.path, request.message
 
     async def _reset(self, tenant: Tenant, method: str, request: Any) -> None:
         """Undo an accepted create, so that the next variant is not rejected before it is examined."""
@@ -195,21 +163,6 @@ def probe(port: int, stop_file: Path) -> list[tuple[float, float]]:
 def raft_term(port: int) -> str:
     with urllib.request.urlopen(f"http://{LOOPBACK}:{port}/metrics", timeout=TIMEOUT_S) as response:
         return str(re.findall(r"^durable_streams_raft_term(?:{.*})? (\S+)", response.read().decode(), re.MULTILINE)[0])
-
-
-@contextlib.asynccontextmanager
-async def upstream_server(port: int) -> AsyncIterator[None]:
-    async def respond(request: web.BaseRequest) -> web.Response:
-        await request.release()
-        return web.Response(body=b"response")
-
-    runner = web.ServerRunner(web.Server(respond, max_line_size=MIB, max_field_size=MIB))
-    await runner.setup()
-    try:
-        await web.TCPSite(runner, LOOPBACK, port).start()
-        yield
-    finally:
-        await runner.cleanup()
 
 
 async def attack_all_rows(cluster: LocalCluster, upstream_port: int, stride: int = 1) -> Attacker:
