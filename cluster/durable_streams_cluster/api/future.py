@@ -42,6 +42,7 @@ class WriteFuture(msgspec.Struct, eq=False):
                     callback(result)
                 except Exception:  # The remaining callbacks must still run.
                     _log.exception("write result callback failed")
+            self._callbacks = ()  # A callback may refer to this future, and a subclass holds the command.
 
     def __await__(self) -> Generator[Any, None, Outcome]:
         if self._result is None:
@@ -49,13 +50,19 @@ class WriteFuture(msgspec.Struct, eq=False):
             self.add_done_callback(lambda _: resolve_if_pending(future))
             yield from future
         assert self._result is not None
-        return unwrap_result(self._result)
+        try:
+            return unwrap_result(self._result)
+        finally:
+            del self  # See ``unwrap_result``.
 
 
 def unwrap_result(result: WriteResult) -> Outcome:
     """Return the outcome, or raise the result if it is an exception."""
     if isinstance(result, Exception):
-        raise result
+        try:
+            raise result
+        finally:
+            del result  # Otherwise the exception and this frame would form a cycle that holds the caller's request.
     return result
 
 

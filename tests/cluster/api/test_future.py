@@ -1,7 +1,10 @@
 """Delivery of a write's result to callbacks and awaiting tasks."""
 
 import asyncio
+import contextlib
+import gc
 import logging
+import weakref
 
 import pytest
 
@@ -51,3 +54,22 @@ async def test_can_be_awaited_before_and_after_completion() -> None:
         with pytest.raises(Unavailable, match="no leader"):
             await awaitable
     assert cancelled.cancelled()
+
+
+async def test_failed_write_frees_its_request_without_garbage_collection() -> None:
+    class Request:
+        pass
+
+    async def write(_request: Request) -> None:
+        await WriteFuture(_result=ValueError())
+
+    request = Request()
+    reference, writing = weakref.ref(request), write(request)
+    del request
+    gc.disable()
+    try:
+        with contextlib.suppress(ValueError):
+            await writing
+        assert reference() is None
+    finally:
+        gc.enable()

@@ -78,7 +78,7 @@ class _Probe:
             heap_bytes -= families[0].property_int_value("rocksdb.block-cache-usage") or 0
         tasks = Counter(getattr(task.get_coro(), "__qualname__", "unknown") for task in asyncio.all_tasks())
         limits_used = {
-            limit.label: usage.used
+            limit.label: float(usage.used)
             for registry in self._registries
             for limit, usage in registry.measure().items()
             if usage.used
