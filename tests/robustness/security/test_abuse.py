@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from durable_streams_cluster.common.limits import KIB, MIB
-from durable_streams_cluster.common.named_limits import Limit
+from durable_streams_cluster.common.named_limits import Limit, LimitGroup
 from tests.cluster.server.access_harness import OK, Tenant
 from tests.cluster.server.test_access_table import STREAM, SUBSCRIPTION, Row, document, json_stream, proxied
 from tests.robustness.security.abuse.behaviors import BEHAVIORS, LARGE_BYTES, Attacker, Behavior
@@ -55,8 +55,12 @@ LASTING_LIMITS = {
     Limit.REVOKED_SUBJECTS.label,
 }
 """The limits whose use outlasts the requests by design."""
-SLOWLY_RELEASED_LIMITS = {Limit.UNFINISHED_GRPC_BYTES.label, Limit.LINK_LIVE_READS.label, Limit.LINKED_PATH_BYTES.label}
-"""Checked only at the end. Open connections have framing, a gateway caches live reads, and subscriptions have links."""
+SLOWLY_RELEASED_LIMITS = {
+    Limit.UNFINISHED_GRPC_BYTES.label,
+    Limit.LINK_LIVE_READS.label,
+    *(limit.label for limit in Limit if limit.group is LimitGroup.SUBSCRIPTIONS),
+}
+"""Checked only at the end. Connections have framing, a gateway caches live reads, and the second tenant subscribes."""
 CONNECTION_ALLOWANCES = {Limit.HTTP_CONNECTIONS.label: 2, Limit.GRPC_CONNECTIONS.label: 1}
 """The idle connections of the second tenant, and of the client that prepares the cases."""
 
