@@ -286,6 +286,7 @@ async def test_abandoned_hold_refuses_forks_until_it_expires() -> None:
 
 @pytest.mark.parametrize("step", ForkStep)
 @pytest.mark.slow
+@pytest.mark.leaves_work_unfinished  # On the node that has crashed.
 async def test_recovers_from_crash_after_each_step(step: ForkStep) -> None:
     async with running_family() as family:
         deployment, restarts = family.deployment, list[asyncio.Task[None]]()
