@@ -29,6 +29,14 @@ TLS_SHUTDOWN_TIMEOUT_S = transfer_time_s(MAX_APPEND_BYTES)
 """Time to flush a closed TLS connection. The protocols abort a connection that makes no progress much sooner."""
 _TCP_INFO = struct.Struct("=24xI92xQ16xI")
 """The fields ``tcpi_unacked``, ``tcpi_bytes_acked`` and ``tcpi_notsent_bytes`` of Linux's ``struct tcp_info``."""
+_TCP_STATE = struct.Struct("=B51xI")
+"""The fields ``tcpi_state`` and ``tcpi_last_data_recv`` of the same structure."""
+_TCP_ESTABLISHED = 1
+ABANDONED_AFTER_MS = 1_000
+"""A connection that has waited this long in the backlog is not served if its client has closed it.
+
+On a saturated event loop, the backlog is full of such connections, and each costs more than several appends.
+"""
 BACKLOG = 2048
 """Maximum number of connections that the kernel queues until they are accepted."""
 RETRY_S = 0.5
@@ -72,6 +80,19 @@ def trim_heap() -> None:
     """Return free heap memory to the system (10 ms for 500 MB). Do nothing unless the C library is glibc."""
     if _malloc_trim is not None:
         _malloc_trim(0)
+
+
+def _is_abandoned(connection: socket.socket) -> bool:
+    """Return whether the client of a new connection has timed out and closed it. Only Linux can tell."""
+    if sys.platform != "linux":
+        return False
+    try:
+        state, silent_ms = _TCP_STATE.unpack(
+            connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_STATE.size)
+        )
+    except (OSError, struct.error):
+        return False
+    return bool(state != _TCP_ESTABLISHED and silent_ms >= ABANDONED_AFTER_MS)
 
 
 class TlsProvider(Protocol):
@@ -165,6 +186,9 @@ class Acceptor:
             if self._failing:
                 self._failing = False
                 _log.info("resumed accepting connections", extra={"fields": {"listener": self._name}})
+            if _is_abandoned(connection):
+                connection.close()
+                continue
             if (
                 self._tls is not None
                 and len(self._handshakes) >= self._free_capacity()

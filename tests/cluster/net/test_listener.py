@@ -7,6 +7,7 @@ import logging
 import os
 import socket
 import ssl
+import sys
 from collections.abc import AsyncIterator, Callable
 from typing import Any, cast
 
@@ -211,3 +212,22 @@ async def test_accepted_socket_is_nonblocking_with_nodelay() -> None:
         assert transports[0].get_extra_info("peername") == writer.get_extra_info("sockname")
         transports[0].abort()
         writer.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")
+@pytest.mark.parametrize(("abandoned_after_ms", "served"), [(0, 1), (3_600_000, 2)])
+async def test_skips_connection_that_was_closed_after_waiting_in_the_backlog(
+    monkeypatch: pytest.MonkeyPatch, abandoned_after_ms: int, served: int
+) -> None:
+    monkeypatch.setattr("durable_streams_cluster.net.listener.ABANDONED_AFTER_MS", abandoned_after_ms)
+    protocols: list[Hello] = []
+
+    def create_protocol() -> Hello:
+        protocols.append(Hello())
+        return protocols[-1]
+
+    listener = FlakyListener()
+    socket.create_connection(("127.0.0.1", listener.port)).close()
+    async with accepting(listener, 1, create_protocol):
+        assert await read_hello(listener) == b"hello"
+    assert len(protocols) == served
