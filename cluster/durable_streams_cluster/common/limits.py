@@ -157,6 +157,8 @@ YJS_SEGMENT_BYTES = 16 * MIB
 
 RESERVED_PREFIX = "__ds/"
 """Path prefix of internal streams, which clients cannot access (PROTOCOL 6)."""
+CLIENT_DATA_PREFIXES = (f"{RESERVED_PREFIX}yjs/", f"{RESERVED_PREFIX}proxy/")
+"""Internal streams that hold the data of clients. Policies refer to them without ``RESERVED_PREFIX``."""
 
 MAX_APPEND_BYTES = 64 * MIB
 """Upper bound of ``Limits.max_append_bytes``."""

@@ -48,7 +48,7 @@ class Limit(Enum):
     REQUEST_BODY_BYTES = (_WRITES, "request bytes in flight", _SHARE)
     WRITE_BYTES = (_WRITES, "bytes of writes in flight", _SHARE)
     WRITES = (_WRITES, "writes in flight", "20,000")
-    WRITE_QUEUE = (_WRITES, "writes queued under overload", "What has committed in the last second")
+    WRITE_QUEUE = (_WRITES, "bytes of writes in flight under overload", "What commits in one second")
     HEARTBEATS = (_WRITES, "lease heartbeats in flight", "20,000")
     LEADER_WRITE_BYTES = (_WRITES, "bytes of writes in flight on the leader", "96 MiB")
     WRITE_STALL = (_WRITES, "writes for the disk", "RocksDB's write stall")

@@ -12,13 +12,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import quote, unquote
 
-from durable_streams_cluster.common.limits import MAX_TTL_S, RESERVED_PREFIX, Limits
+from durable_streams_cluster.common.limits import CLIENT_DATA_PREFIXES, MAX_TTL_S, RESERVED_PREFIX, Limits
 from durable_streams_cluster.config.value_types import parse_duration
 from durable_streams_common.parsing import parse_size
 
 MAX_CACHED_PATHS = 10_000
-CLIENT_DATA_PREFIXES = (f"{RESERVED_PREFIX}yjs/", f"{RESERVED_PREFIX}proxy/")
-"""Internal streams that hold the data of clients. Policies refer to them without ``RESERVED_PREFIX``."""
 _DAY_S = 24 * 3600
 _SEPARATOR = re.compile(r"[\s,=]")
 _INVALID_ESCAPE = re.compile(r"%(?![0-9A-Fa-f]{2})")

@@ -10,6 +10,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
+from durable_streams_cluster.api.load_shedding import LoadShedder
 from durable_streams_cluster.common.errors import (
     ClusterError,
     OutcomeUnknown,
@@ -22,7 +23,6 @@ from durable_streams_cluster.common.errors import (
 from durable_streams_cluster.common.limits import MAX_INFLIGHT_BYTES, URGENT_HEADROOM, Limits
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage
 from durable_streams_cluster.driver.disk_space import DISK_FULL_MESSAGE, DiskSpace, is_noop_write
-from durable_streams_cluster.driver.load_shedding import LoadShedder
 from durable_streams_cluster.raft import DiskPressure
 from durable_streams_cluster.replica.effects import Abandoned, Effects
 from durable_streams_cluster.replica.messages import RejectReason
@@ -84,7 +84,7 @@ class Admission:
         pending_writes: Number of admitted, unresolved writes.
         inflight_bytes: Their total size.
         is_stalled: Whether the store currently rejects writes.
-        shedder: The lower limit on proposed writes under overload.
+        shedder: The lower limit on the bytes in flight under overload.
     """
 
     def __init__(self, limits: Limits, space: DiskSpace, replica: NodeReplica, registry: LimitRegistry) -> None:
@@ -96,15 +96,11 @@ class Admission:
         self.inflight_bytes = 0
         self.is_stalled = False
         self.shedder = LoadShedder()
-        registry.register(Limit.WRITE_QUEUE, self._measure_queue)
+        registry.register(Limit.WRITE_QUEUE, lambda: self.shedder.measure(self.inflight_bytes))
         registry.register(Limit.WRITES, lambda: Usage(self.pending_writes, limits.max_pending_proposals))
         registry.register(Limit.WRITE_BYTES, lambda: Usage(self.inflight_bytes, limits.max_inflight_bytes))
         registry.register(Limit.LEADER_WRITE_BYTES, lambda: Usage(replica.proposer.unapplied_bytes, MAX_INFLIGHT_BYTES))
         registry.register(Limit.WRITE_STALL, lambda: Usage(self.is_stalled, 1))
-
-    def _measure_queue(self) -> Usage:
-        queue_limit = self.shedder.queue_limit
-        return Usage(0, 0) if queue_limit is None else Usage(self._replica.queued_writes, queue_limit)
 
     def admit(self, command: Command, size: int) -> Command:
         """Count a local write against the limits, and return the command to propose.
@@ -133,9 +129,8 @@ class Admission:
             is_urgent(command) and self.pending_writes < URGENT_HEADROOM * max_pending
         ):
             raise Overloaded(Limit.WRITES)
-        queue_limit = self.shedder.queue_limit
-        if queue_limit is not None and self._replica.queued_writes >= queue_limit and not is_urgent(command):
-            raise Overloaded(Limit.WRITE_QUEUE)
+        if self.shedder.limit_bytes is not None:
+            self.shedder.check(command, self._replica.queued_writes, self.inflight_bytes)
         admitted = self._admit_to_disk(command, size)
         if admitted is None:
             raise StorageFull(DISK_FULL_MESSAGE)
@@ -143,6 +138,14 @@ class Admission:
         self.pending_writes += 1
         self.admitted_writes += 1
         return admitted
+
+    def record_completions(self, effects: NodeEffects, now_ms: int) -> None:
+        """Tell the shedder about the writes that a step has completed. Call this before ``complete``."""
+        size = 0
+        for write, _ in effects.completions:
+            size += write[1]
+        queued_writes = self._replica.queued_writes
+        self.shedder.on_completed(now_ms, len(effects.completions), size, queued_writes, self.inflight_bytes - size)
 
     def probe(self) -> str:
         """Return why ``admit`` would reject the smallest append now, or an empty string if it would admit it."""

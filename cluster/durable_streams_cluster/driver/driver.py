@@ -147,7 +147,7 @@ class Driver:
             await asyncio.sleep(MAINTENANCE_INTERVAL_S)
             self._metrics.event_loop_lag_seconds.observe(max(0, self.clock.monotonic_ns() - due_ns) / 1e9)
             self.fail_overdue_requests()
-            self.admission.shedder.expire(self.clock.monotonic_ms())
+            self.admission.shedder.expire(self.clock.monotonic_ms(), self.admission.inflight_bytes)
             self._ready_loop.sync_if_idle()
             self._ready_loop.reclaim_space()
             self._ready_loop.check_disk()

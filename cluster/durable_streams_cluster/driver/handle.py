@@ -138,9 +138,9 @@ class GroupHandle:
         """Undo one ``reserve`` of ``size`` bytes."""
         self._admission.release(size)
 
-    def queue_limit(self) -> int | None:
-        """Return the number of proposed writes from which overload rejects further ones, or None without overload."""
-        return self._admission.shedder.queue_limit
+    def overload_limit_bytes(self) -> int | None:
+        """Return the lower limit on the bytes in flight under overload, or None without overload."""
+        return self._admission.shedder.limit_bytes
 
     @property
     def is_leader(self) -> bool:

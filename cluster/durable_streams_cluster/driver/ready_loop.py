@@ -310,7 +310,7 @@ class ReadyLoop:
         self._dispatch(effects, hooks)
         if effects.completions:
             now_ms = self._metrics.step_started_ns // 1_000_000
-            self._admission.shedder.on_round(now_ms, len(effects.completions), self._replica.queued_writes)
+            self._admission.record_completions(effects, now_ms)
         if effects.completions and effects.must_sync:
             # Let the event loop poll first. That releases the GIL, so the disk thread can start the fsync.
             self._loop.call_soon(self._complete, effects.completions)

@@ -121,7 +121,10 @@ class ShardClient:
         )
         self._request_timeout_s = limits.proposal_timeout_s
         self._writes.traceparent = traceparent
-        self._write_shares = WriteShares(limits, metrics.limit_registry, self._writes.submit)
+        shedder = self._writes.shedder
+        self._write_shares = WriteShares(
+            limits, metrics.limit_registry, self._writes.submit, lambda: shedder.limit_bytes
+        )
         self.on_write_result = self._writes.on_result
         self._connector = Connector(shard, self._name, members, dial, self)
         self._reads = ReadCoalescer(self._read_upstream)
@@ -131,6 +134,7 @@ class ShardClient:
         metrics.limit_registry.register(Limit.PAGE_BYTES, self._page_budget.measure)
         metrics.limit_registry.register(Limit.WRITES, self._writes.measure_count)
         metrics.limit_registry.register(Limit.WRITE_BYTES, self._writes.measure_bytes)
+        metrics.limit_registry.register(Limit.WRITE_QUEUE, lambda: shedder.measure(self._writes.inflight_bytes))
         self._links: dict[ClientLink, None] = {}
         """The connector's link, and its predecessors that still have writes or calls in flight."""
         self._link: ClientLink | None = None

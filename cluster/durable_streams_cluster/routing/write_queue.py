@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.incarnation import IncarnationBinder, needs_binding
+from durable_streams_cluster.api.load_shedding import LoadShedder
 from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest, validate_write_command
 from durable_streams_cluster.common.errors import ClusterError, CorruptData, OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.fairness import current_principal
@@ -89,6 +90,7 @@ class WriteQueue:
     Attributes:
         submitted: The number of writes that were submitted so far, including the rejected ones.
         inflight_bytes: The estimated size of the pending writes.
+        shedder: The lower limit on that size under overload. The shard cannot shed the writes that wait for a link.
         traceparent: Returns the W3C ``traceparent`` of the caller's span. None if tracing is disabled.
     """
 
@@ -141,6 +143,11 @@ class WriteQueue:
         """During a resolution, the highest ID for each path of a write that has or may have taken effect."""
         self._now: Callable[[], float] = lambda: asyncio.get_running_loop().time()
         self._is_dispatch_scheduled = False
+        self._unreported_writes = 0
+        """The number of results that the shedder does not know of yet."""
+        self._unreported_bytes = 0
+        """The size of those writes, without the failed ones, which are no throughput."""
+        self.shedder = LoadShedder()
         self.submitted = 0
         self.inflight_bytes = 0
         self.traceparent: Callable[[], str] | None = None
@@ -170,6 +177,8 @@ class WriteQueue:
             self._check_overload(is_heartbeat=is_heartbeat)
         if size > MAX_COMMAND_BYTES:
             raise BadRequest("body", f"needs {size} bytes, but the limit is {MAX_COMMAND_BYTES} bytes", TOO_LARGE)
+        if self.shedder.limit_bytes is not None:
+            self.shedder.check(command, pending_count, self.inflight_bytes)
         self.inflight_bytes += size
         write = _PendingWrite(
             command=command,
@@ -301,10 +310,23 @@ class WriteQueue:
         if self._resolution is not None and not write.is_heartbeat and _may_have_taken_effect(result):
             path = write.command.path
             self._last_applied_ids[path] = max(write_id, self._last_applied_ids.get(path, 0))
+        if not self._unreported_writes:
+            asyncio.get_running_loop().call_soon(self._report_completions)
+        self._unreported_writes += 1
         if isinstance(result, Exception):
             write.fail(result)
         else:
+            self._unreported_bytes += write.size
             write.set_result(result)
+
+    def _report_completions(self) -> None:
+        """Pass the results of one event loop iteration to the shedder, as one batch."""
+        now_ms = int(self._now() * 1000)
+        self.shedder.on_completed(
+            now_ms, self._unreported_writes, self._unreported_bytes, len(self), self.inflight_bytes
+        )
+        self._unreported_writes = 0
+        self._unreported_bytes = 0
 
     def _fail_sent(self, write_id: int, problem: str) -> None:
         if self._sent[write_id].is_rejected:
@@ -331,6 +353,7 @@ class WriteQueue:
     def expire(self, now_s: float, problem: str) -> None:
         """Fail the writes that have timed out by ``now_s``. ``problem`` says why there is no usable link."""
         limits = self._limits
+        self.shedder.expire(int(now_s * 1000), self.inflight_bytes)
         # A write waits as long as it would on a node. The official ``IdempotentProducer`` does not retry after a 503.
         for write in [write for write in self._queued if now_s - write.submitted_s >= limits.proposal_timeout_s]:
             cause = problem if self._link is None else self._explain_wait(write)

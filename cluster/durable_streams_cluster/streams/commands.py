@@ -14,6 +14,7 @@ from typing import Annotated, Any, ClassVar, Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from durable_streams_cluster.common.limits import CLIENT_DATA_PREFIXES, RESERVED_PREFIX
 from durable_streams_cluster.streams.metadata import Fork as Fork  # noqa: PLC0414 (re-export)
 from durable_streams_cluster.streams.metadata import ForkOrigin, StreamRef
 from durable_streams_cluster.streams.metadata import LeaseHolder as LeaseHolder  # noqa: PLC0414 (re-export)
@@ -718,6 +719,16 @@ def consumes_disk_space(command: Command) -> bool:
 def is_urgent(command: Command) -> bool:
     """Return whether a command is admitted despite overload."""
     return COMMAND_PROPERTIES[type(command)].is_urgent(command)
+
+
+def is_sheddable(command: Command) -> bool:
+    """Return whether load shedding may reject a command.
+
+    It never rejects the server's own work: internal commands, and writes to streams such as the revocation list.
+    """
+    if not isinstance(command, WriteCommand) or is_urgent(command):
+        return False
+    return not command.path.startswith(RESERVED_PREFIX) or command.path.startswith(CLIENT_DATA_PREFIXES)
 
 
 def is_expensive_to_apply(command: Command) -> bool:

@@ -1,19 +1,22 @@
 """A shard client resolves the writes whose replies it has lost: each takes effect once, in order, with its result."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable
+from functools import partial
 from typing import Any, get_args
 from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
-from durable_streams_cluster.api.future import WriteFuture
+from durable_streams_cluster.api.future import WriteFuture, WriteResult
 from durable_streams_cluster.api.interface import StreamInfo
 from durable_streams_cluster.common.errors import OutcomeUnknown, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.replica import sessions
+from durable_streams_cluster.routing.endpoint import WINDOW_BYTES
 from durable_streams_cluster.routing.link_server import LinkServer
 from durable_streams_cluster.routing.messages import encode
 from durable_streams_cluster.routing.shard_client import ShardClient
@@ -340,3 +343,30 @@ async def test_fork_across_shards_is_created_once_if_its_reply_is_lost(
         else:
             assert await positions([creation]) == [9]
             assert not (await creation).existed
+
+
+async def test_sheds_writes_that_queue_for_a_saturated_link() -> None:
+    body = b"x" * 30_000
+    round_trip_s = 0.2
+    capacity_per_s = 2 * WINDOW_BYTES / len(body) / round_trip_s
+    duration_s = 20
+    loop = asyncio.get_running_loop()
+    acknowledged_in_time = 0
+
+    def on_result(deadline_s: float, result: WriteResult) -> None:
+        nonlocal acknowledged_in_time
+        acknowledged_in_time += isinstance(result, Appended) and loop.time() < deadline_s
+
+    async with running_link() as link:
+        link.channels["a"].delay_s = round_trip_s
+        for _ in range(20):  # A light load precedes the overload.
+            link.client.submit(append("s", body))
+            await asyncio.sleep(0.1)
+        end_s = loop.time() + duration_s
+        while loop.time() < end_s:
+            for _ in range(round(3 * capacity_per_s / 10)):
+                with contextlib.suppress(Overloaded):
+                    link.client.submit(append("s", body)).add_done_callback(partial(on_result, loop.time() + 2))
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(2)
+        assert acknowledged_in_time > 0.7 * duration_s * capacity_per_s
