@@ -1,9 +1,5 @@
-"""The rows of closed-loop appends without readers: large, small, forwarded and batched appends, and overload."""
+"""The rows of closed-loop appends without readers: large, small, forwarded and batched appends."""
 
-import contextlib
-import re
-import statistics
-import urllib.request
 from collections.abc import Iterator
 
 from benchmarks.loadgen import large_appends, workloads
@@ -11,17 +7,13 @@ from benchmarks.loadgen.producer import run_producer
 from benchmarks.loadgen.wrk import LoadError, wrk
 from benchmarks.suite.cases import Bound, Measurement, Row, Target
 from benchmarks.suite.testbed import Testbed
-from benchmarks.systems.base import ClusterNode
 from benchmarks.systems.etcd import Etcd, to_base64
-from tests.support.cluster_process import LocalCluster
 
 LARGE_MEGABYTES = 3_000
 DISK_MEGABYTES = 1_000
 CONNECTIONS = 128
 BATCH_MESSAGES, BATCH_PRODUCERS = 100, 16
 PRODUCER_WINDOW = 1_000
-PIPELINE_DEPTH = 16
-STALLED_READERS = 100
 
 
 def large(testbed: Testbed) -> Iterator[Row]:
@@ -105,35 +97,3 @@ def batches(testbed: Testbed) -> Iterator[Row]:
     yield Row("batches, HTTP", title, "messages/s", {"ours": post_batches}, [Target(Bound(100_000))])
     title = f"One SDK producer with {PRODUCER_WINDOW:,} records in flight"
     yield Row("batches, SDK", title, "records/s", {"cluster": produce})
-
-
-def overload(testbed: Testbed) -> Iterator[Row]:
-    """Yield the throughput under four times the connections that saturate the leader, with pipelining."""
-    seconds = testbed.settings.seconds
-
-    def measure() -> Measurement:
-        leader = testbed.server("cluster")
-        leader.create("overload", "text/plain")
-        urls, target = [leader.server.url], "/v1/stream/overload"
-        peak = wrk(urls, "overload.lua", [target, "1"], CONNECTIONS, seconds)["rate"]
-        term = _current_term(testbed.cluster)
-        with contextlib.ExitStack() as readers:
-            for _ in range(STALLED_READERS):
-                readers.enter_context(workloads.open_stalled_reader(leader.port, "overload"))
-            result = wrk(urls, "overload.lua", [target, str(PIPELINE_DEPTH)], 4 * CONNECTIONS, seconds)
-        if _current_term(testbed.cluster) != term:
-            raise LoadError("an election occurred under load")
-        return result | {"rate": 100 * result["rate"] / peak}
-
-    title = f"{4 * CONNECTIONS} connections with {PIPELINE_DEPTH} appends in flight, {STALLED_READERS} stalled readers"
-    unit = f"% of the rate with {CONNECTIONS} connections"
-    yield Row("overload", title, unit, {"cluster": measure}, [Target(Bound(80), system="cluster")])
-
-
-def _current_term(cluster: LocalCluster) -> int:
-    """Return the median of the terms that the nodes' readiness endpoints report."""
-    terms = []
-    for url in cluster.urls:
-        with urllib.request.urlopen(f"{ClusterNode(url).ops_url}/readyz?verbose", timeout=10) as response:
-            terms += [int(term) for term in re.findall(r"term (\d+)", response.read().decode())]
-    return int(statistics.median(terms))

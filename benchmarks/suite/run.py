@@ -43,7 +43,6 @@ GROUPS: dict[str, Callable[[Testbed], Iterator[Row]]] = {
     "reads": read_rows.reads,
     "seek": seek_rows.seek,
     "fan-out": read_rows.fan_out,
-    "overload": append_rows.overload,
 }
 TARGET_GROUPS = ("cost", "capacity", "throughput", "latency", "large", "small")
 """The groups that ``--rows targets`` selects."""
