@@ -341,8 +341,13 @@ class StreamStore:
 
     def _stage_task_indexes(self, batch: WriteBatch) -> None:
         for ref, meta in self._metas.items():
-            old_indexes = indexes_of(self._stored_meta(ref))
+            stored_meta = self._stored_meta(ref)
+            old_indexes = indexes_of(stored_meta)
             new_indexes = indexes_of(meta)
+            if stored_meta is not None and meta is not None and stored_meta.path != meta.path:
+                # The entries hold the path, so replace all of them.
+                self._move_between_indexes(batch, ref, old_indexes, [])
+                old_indexes = []
             if old_indexes != new_indexes:
                 self._move_between_indexes(batch, ref, old_indexes, new_indexes)
         for ref, user_metadata in self._user_metadata.items():
@@ -353,7 +358,8 @@ class StreamStore:
     def _stored_meta(self, ref: StreamRef) -> StreamMeta | None:
         """Return a stream's metadata before this batch. The lookup of a new stream could wait for the disk."""
         staged = self._metas.get(ref)
-        is_new = staged is not None and self._paths.get(staged.path) == ref
+        # A soft-deleted stream gets a new path when another stream takes its place (``forks.vacate_path``).
+        is_new = staged is not None and not staged.deleted and self._paths.get(staged.path) == ref
         return None if is_new else self.committed.meta(ref)
 
     def _move_between_indexes(
