@@ -4,8 +4,9 @@ import asyncio
 import heapq
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import count
 from typing import TypeVar
 
@@ -47,14 +48,18 @@ class WorkQueue:
             queue.release()
 
     async def run_in_thread(self, size_bytes: int, job: Callable[[], T]) -> T:
-        """Wait for a permit, and return the result of running ``job`` in a thread.
+        """Wait for a permit, and return the result of running ``job`` in a thread."""
+        return await self.run_uncancellable(size_bytes, partial(asyncio.to_thread, job))
 
-        A thread cannot be cancelled, so it keeps the permit if the caller is. Otherwise a client could occupy every
-        thread by abandoning its requests.
+    async def run_uncancellable(self, size_bytes: int, start: Callable[[], Awaitable[T]]) -> T:
+        """Wait for a permit, start a job that cannot be cancelled, such as work in a thread, and return its result.
+
+        The job keeps the permit if the caller is cancelled. Otherwise a client could occupy every thread by abandoning
+        its requests.
         """
         queue = self._classes[size_class(size_bytes)]
         await queue.acquire(size_bytes)
-        task = asyncio.ensure_future(asyncio.to_thread(job))
+        task = asyncio.ensure_future(start())
         task.add_done_callback(lambda _: queue.release())
         task.add_done_callback(retrieve_exception)
         await asyncio.wait({task})

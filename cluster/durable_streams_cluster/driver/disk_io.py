@@ -37,6 +37,7 @@ class Disk:
         self._thread.start()
         self._loads: _TaskQueue = queue.SimpleQueue()
         self._readers: list[threading.Thread] = []
+        self._is_closed = False
 
     def sync(self, done: _DoneCallback, *, then_flush: bool = False, after: Callable[[], None] | None = None) -> None:
         """Make all earlier writes durable, then optionally flush the memtables and run ``after``."""
@@ -61,6 +62,9 @@ class Disk:
 
     def load(self, keys: Sequence[bytes], done: _DoneCallback) -> None:
         """Load keys of the DATA column family into the cache, concurrently with the other work."""
+        if self._is_closed:  # A request can still be waiting for its turn.
+            self._loop.call_soon(done, None)
+            return
         if len(self._readers) < READER_THREADS:
             reader = threading.Thread(target=self._run, args=(self._loads,), name="reader", daemon=True)
             reader.start()
@@ -79,6 +83,7 @@ class Disk:
             Whether the threads ended. If not, a hung call holds the store. The caller must then leave the store open
             and exit the process, which does not wait for these threads.
         """
+        self._is_closed = True
         self._tasks.put(None)
         for _ in self._readers:
             self._loads.put(None)

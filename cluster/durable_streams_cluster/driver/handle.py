@@ -137,6 +137,8 @@ class GroupHandle:
     def release(self, size: int) -> None:
         """Undo one ``reserve`` of ``size`` bytes."""
         self._admission.release(size)
+        if self._ready_loop.is_draining:  # Only a step notices that the last write has ended.
+            self._ready_loop.schedule_step()
 
     def overload_limit_bytes(self) -> int | None:
         """Return the lower limit on the bytes in flight under overload, or None without overload."""

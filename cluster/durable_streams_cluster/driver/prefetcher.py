@@ -3,6 +3,7 @@
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import islice
 
 from durable_streams_cluster.api.future import resolve_if_pending
@@ -11,9 +12,9 @@ from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.driver.disk_io import READER_THREADS, Disk
 from durable_streams_cluster.storage.codecs import Origin, Proposal
 from durable_streams_cluster.storage.kv import ColumnFamily, Kv
-from durable_streams_cluster.storage.prefetch import Plan, plan_command
+from durable_streams_cluster.storage.prefetch import Plan, is_warm_append, plan_command
 from durable_streams_cluster.storage.stream_reader import StreamReader
-from durable_streams_cluster.streams.commands import Append, Command
+from durable_streams_cluster.streams.commands import Command
 
 MAX_CONCURRENT_READS = READER_THREADS * 3 // 4
 """Maximum number of loads for reads and background tasks. The other threads remain free for the replica."""
@@ -54,19 +55,19 @@ class Prefetcher:
         """Run several plans concurrently. Raises StorageError."""
         remaining = iter(plans)
         while batch := list(islice(remaining, PLANS_PER_BATCH)):
+            is_full = len(batch) == PLANS_PER_BATCH
             while batch:
                 misses = [(plan, keys) for plan in batch if (keys := self._next_miss(plan)) is not None]
                 await asyncio.gather(*(self._load_in_turn(keys) for _, keys in misses))
                 batch = [plan for plan, _ in misses]
-            await asyncio.sleep(0)
+            if is_full:
+                await asyncio.sleep(0)
 
     def count_ready(self, proposals: Iterable[Proposal]) -> int | None:
         """Start to load what the commands need. Return how many precede the first one that must wait, if any does."""
-        cached_paths = self._view.cached_paths
         ready_count = None
         for count, proposal in enumerate(proposals):
-            command = proposal.command
-            if type(command) is Append and command.path in cached_paths:
+            if is_warm_append(self._view, proposal.command):
                 continue
             if not self._prepare(proposal) and ready_count is None:
                 ready_count = count
@@ -105,10 +106,9 @@ class Prefetcher:
         return all(self._kv.is_cached(ColumnFamily.DATA, key) for key in keys)
 
     async def _load_in_turn(self, keys: Sequence[bytes]) -> None:
-        async with self._permits.permit(0):
-            await self._load_keys(keys)
+        await self._permits.run_uncancellable(0, partial(self._load_keys, keys))
 
-    async def _load_keys(self, keys: Sequence[bytes]) -> None:
+    def _load_keys(self, keys: Sequence[bytes]) -> asyncio.Future[None]:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._disk.load(keys, lambda _failure: resolve_if_pending(done))  # The caller's own read will report a failure.
-        await done
+        return done

@@ -149,7 +149,7 @@ class ReadyLoop:
 
     def fail(self, error: BaseException) -> None:
         """Stop after a fatal error. Writes in flight get no response and may or may not be stored."""
-        if self.failure is not None:
+        if self.is_stopped:  # After a clean stop, a request that has waited for the disk finds the store closed.
             return
         self.failure = error if isinstance(error, StorageError) else StorageError(f"{type(error).__name__}: {error}")
         self.stop()

@@ -117,7 +117,7 @@ class BackgroundTasks:
 
     async def expire_streams(self) -> None:
         """Expire one batch of streams whose deadline has passed, and wait until the proposed commands complete."""
-        self._streams.expiry.prune_renewals()
+        await self._streams.expiry.prune_renewals()
         proposals = ProposalLimiter()
         for is_wall_clock, until_ms in ((False, self._group.cluster_time_ms()), (True, self._group.wall_ms())):
             # Resume where the previous round stopped. An index entry can be due although its stream cannot expire

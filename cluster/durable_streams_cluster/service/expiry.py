@@ -26,6 +26,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_intents import wait_for_intent
 from durable_streams_cluster.service.leases import LeaseManager
 from durable_streams_cluster.service.scan import STREAMS_PER_ROUND
+from durable_streams_cluster.storage.prefetch import plan_meta, plan_stream
 from durable_streams_cluster.streams import expiry, ownership
 from durable_streams_cluster.streams.commands import (
     Append,
@@ -132,7 +133,7 @@ class ExpiryManager:
         """Discard the in-memory renewal of a deleted stream."""
         self._renewed.pop(ref, None)
 
-    def prune_renewals(self) -> None:
+    async def prune_renewals(self) -> None:
         """Discard the in-memory renewals of deleted streams, checking one batch per call.
 
         ``forget`` alone is not enough: it runs only on the node that received the delete request.
@@ -140,9 +141,11 @@ class ExpiryManager:
         Raises:
             StorageError: The store cannot be read.
         """
-        for ref in list(islice(self._renewed, STREAMS_PER_ROUND)):
-            renewed_at = self._renewed.pop(ref)
-            if self._view.meta(ref) is not None:
+        refs = list(islice(self._renewed, STREAMS_PER_ROUND))
+        await self._group.prefetcher.load_all(plan_meta(self._view, ref) for ref in refs)
+        for ref in refs:
+            renewed_at = self._renewed.pop(ref, None)
+            if renewed_at is not None and self._view.meta(ref) is not None:
                 self._renewed[ref] = renewed_at  # Reinsert at the end, so that the next call checks other streams.
 
     # --------------------------------------------------------------------------------------------------------- reads
@@ -317,10 +320,15 @@ class ExpiryManager:
     async def _expire_or_renew_all(self, paths: Sequence[str], *, renew: bool) -> None:
         # Process the streams of a batch concurrently, so that their commands are committed together.
         for first in range(0, len(paths), REMOTE_BATCH_SIZE):
-            batch = (self._expire_or_renew(path, renew=renew) for path in paths[first : first + REMOTE_BATCH_SIZE])
-            for error in await asyncio.gather(*batch, return_exceptions=True):
-                if error is not None:
-                    raise error
+            batch_paths = paths[first : first + REMOTE_BATCH_SIZE]
+            try:
+                await self._group.prefetcher.load_all(plan_stream(self._view, path) for path in batch_paths)
+            except StorageError as error:
+                raise self._group.fail(error) from error
+            batch = (self._expire_or_renew(path, renew=renew) for path in batch_paths)
+            for failure in await asyncio.gather(*batch, return_exceptions=True):
+                if failure is not None:
+                    raise failure
 
     async def before_remote_read(self, *, renew_paths: Sequence[str], check_paths: Sequence[str]) -> bool:
         """Expire or renew the streams that a follower is about to read.

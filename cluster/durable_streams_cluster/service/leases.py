@@ -19,6 +19,7 @@ from durable_streams_cluster.common.errors import ClusterError
 from durable_streams_cluster.common.ids import Term
 from durable_streams_cluster.common.limits import MAX_LEASE_MS
 from durable_streams_cluster.driver.handle import GroupHandle
+from durable_streams_cluster.storage.prefetch import plan_meta
 from durable_streams_cluster.streams.commands import ExpireLease
 from durable_streams_cluster.streams.metadata import Lease, StreamRef
 from durable_streams_cluster.streams.outcomes import LeaseExpired
@@ -116,6 +117,7 @@ class LeaseManager:
         self._reset(self._group.term)
         after = None
         while refs := self._group.view.leased_streams(after, BATCH_SIZE):
+            await self._group.prefetcher.load_all(plan_meta(self._group.view, ref) for ref in refs)
             for ref in refs:
                 self._schedule(ref, 0)
             after = refs[-1]

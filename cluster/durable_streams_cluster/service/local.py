@@ -45,7 +45,7 @@ from durable_streams_cluster.api.watch import PathWatch
 from durable_streams_cluster.api.write_shares import WriteShares
 from durable_streams_cluster.auth.authenticator import Authenticator
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, StorageError, Unavailable
-from durable_streams_cluster.common.limits import KIB, MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
+from durable_streams_cluster.common.limits import MAX_LISTING_BYTES, RESERVED_PREFIX, Limits
 from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.config.prefix_policies import Policies, Policy
@@ -81,7 +81,9 @@ from durable_streams_cluster.service.watches import LocalWatches
 from durable_streams_cluster.storage.bucket import Bucket
 from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.storage.prefetch import (
+    SEARCH_PREFETCH_BYTES,
     Plan,
+    is_warm_append,
     plan_command,
     plan_data,
     plan_listing,
@@ -126,9 +128,6 @@ FIRST_SLICE_RECORDS = 64
 
 MAX_PAGE_APPENDS = 50_000
 """Number of appends after which a page takes no further record. Encoding a page costs time for each append."""
-
-SEARCH_PREFETCH_BYTES = 256 * KIB
-"""The data that is loaded from disk before a search that goes backward from a position."""
 
 CRLF_WAIT_S = 1.0
 """Time limit for fetching the byte before a page that starts with LF from another shard, to check for CR."""
@@ -241,8 +240,7 @@ class LocalStreamService:
 
     def _submit_within_share(self, command: WriteCommand) -> WriteFuture:
         """Submit a write once the data that it reads is in the cache."""
-        is_cached = type(command) is Append and command.path in self._view.cached_paths
-        if not is_cached or self._prefetching.last_by_path:
+        if not is_warm_append(self._view, command) or self._prefetching.last_by_path:
             return self._submit_after_prefetch(command)
         return self._submit_cached(command)
 

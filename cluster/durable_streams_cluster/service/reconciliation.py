@@ -16,6 +16,7 @@ from durable_streams_cluster.api.shards import Method, Request, Response, ShardC
 from durable_streams_cluster.common.errors import ClusterError, StorageError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.fork_protocol import CALL_TIMEOUT_S
+from durable_streams_cluster.storage.prefetch import plan_listing, plan_stream
 from durable_streams_cluster.streams.commands import FinishRecovery, ReauditPin, RestorePin
 from durable_streams_cluster.streams.recovery import floor_after_recovery, pin_of
 from durable_streams_cluster.streams.view import ForkPin
@@ -117,7 +118,9 @@ class Reconciler:
         await self._group.read_barrier()
         view, forks = self._group.view, []
         try:
+            await self._group.prefetcher.load(plan_listing("", request.after))
             paths = view.paths("", request.after, PAGE_SIZE)
+            await self._group.prefetcher.load_all(plan_stream(view, path) for path in paths)
             for path in paths:
                 fork = pin_of(view, path)
                 if fork is not None and self._involves(request.recovered_shard, fork.path):

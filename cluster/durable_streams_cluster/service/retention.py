@@ -29,7 +29,7 @@ from durable_streams_cluster.service.scan import (
     is_stored_data_unchanged,
     run_slices,
 )
-from durable_streams_cluster.storage.prefetch import plan_data, plan_stream
+from durable_streams_cluster.storage.prefetch import SEARCH_PREFETCH_BYTES, plan_data, plan_stream
 from durable_streams_cluster.storage.stream_reader import WholeExtentView
 from durable_streams_cluster.streams import read, retention
 from durable_streams_cluster.streams.commands import Trim
@@ -152,10 +152,14 @@ class RetentionManager:
         policy = self._policies.for_path(path)
         view = self._group.view
         position = meta.head
-        if policy.retain_bytes is not None:
-            position = retention.trim_position_by_size(self._whole_extents, ref, meta, policy.retain_bytes)
+        if policy.retain_bytes is not None and retention.needs_trim(meta, policy.retain_bytes):
             target = meta.tail - policy.retain_bytes
-            if position < target < meta.remote_upto and retention.needs_trim(meta, policy.retain_bytes):
+            start = max(0, target - SEARCH_PREFETCH_BYTES)
+            await self._group.prefetcher.load(plan_data(view, path, start, target - start))
+            if not is_stored_data_unchanged(view, ref, meta):
+                return meta.head
+            position = retention.trim_position_by_size(self._whole_extents, ref, meta, policy.retain_bytes)
+            if position < target < meta.remote_upto:
                 position = max(position, await self._last_inherited_boundary(meta, target))
                 if not is_stored_data_unchanged(view, ref, meta):
                     return meta.head
@@ -196,6 +200,7 @@ class RetentionManager:
             await asyncio.sleep(0)
         if oldest_ms >= before_ms:
             return meta.head
+        await self._group.prefetcher.load(plan_data(view, meta.path, meta.head, SEARCH_PREFETCH_BYTES))
         search = retention.trim_position_by_age(self._whole_extents, ref, meta, before_ms)
         # The stream may be deleted, trimmed or compacted while this task yields.
         position = await run_slices(search, lambda: is_stored_data_unchanged(view, ref, meta))

@@ -18,6 +18,7 @@ from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.scan import run_slices
+from durable_streams_cluster.storage.prefetch import SEARCH_PREFETCH_BYTES, Plan, plan_meta, plan_range
 from durable_streams_cluster.streams import forks, ownership, read, retention, seek
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import ChunkedRecord, Record, limit_records
@@ -142,12 +143,31 @@ class SegmentServer:
             ClusterError: See ``ColdReader.run``.
         """
         try:
+            await self._group.prefetcher.load(self._plan(query))
             if self._find_segment(query) is None:
                 await self._read_barrier()
             window_bytes = query.work_bytes if isinstance(query.operation, ReadRecords) else 0
             return await self._cold.run(partial(self._answer_in_slices, query), window_bytes)
         except StorageError as error:
             raise self._group.fail(error) from error
+
+    def _plan(self, query: Query) -> Plan:
+        """Plan the lookup of the segment, and the read of the data at which the operation starts."""
+        ref = query.segment.ref
+        yield from plan_meta(self._view, ref)
+        if (meta := self._view.meta(ref)) is None:
+            return
+        match query.operation:
+            case ReadRecords(start=start):
+                end = start + query.work_bytes
+            case FindBoundary(position=start) | FindForkPoint(start=start):
+                end = start + 1
+            case FindByCount(end=end):
+                start = end - SEARCH_PREFETCH_BYTES
+            case _:
+                end = query.segment.hi
+                start = end - SEARCH_PREFETCH_BYTES
+        yield from plan_range(self._view, ref, meta, max(start, query.head), end)
 
     async def _answer_in_slices(self, query: Query) -> Answer:
         async with self._queue.permit(query.work_bytes):

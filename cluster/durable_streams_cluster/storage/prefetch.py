@@ -13,7 +13,17 @@ from durable_streams_cluster.common.limits import KIB
 from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams import read
-from durable_streams_cluster.streams.commands import Command, Create, Delete, Expire, Offload, Pack, Trim
+from durable_streams_cluster.streams.commands import (
+    Append,
+    Command,
+    Create,
+    Delete,
+    Expire,
+    Offload,
+    Pack,
+    RenewLease,
+    Trim,
+)
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
 from durable_streams_cluster.streams.task_index import TaskIndex
 
@@ -21,6 +31,8 @@ Plan = Iterator[Sequence[bytes]]
 
 DELETED_RANGE_BYTES = 64 * KIB
 """The data to load for a deletion. A larger range is deleted without reading it."""
+SEARCH_PREFETCH_BYTES = 256 * KIB
+"""The data to load next to the position at which a search starts."""
 _PROBE_INTERVAL_BYTES: Mapping[Tier, int] = {Tier.RECORDS: 2 * KIB, Tier.BLOCKS: 16 * KIB, Tier.BUCKET: 1024 * KIB}
 """The stream data that one block of the store holds at least. Records of one token take the most space per byte."""
 _KEY_FUNCTIONS: Mapping[Tier, Callable[[int, int, int, int], bytes]] = {
@@ -34,17 +46,20 @@ def plan_stream(view: StreamReader, path: str) -> Plan:
     """Plan the lookup of a path, and of the metadata of the stream, its ancestors and its owner."""
     if path not in view.cached_paths:
         yield [keys.path(view.slot_of(path), view.epoch, path)]
-    yield from _plan_meta(view, view.find(path))
+    yield from plan_meta(view, view.find(path))
 
 
-def _plan_meta(view: StreamReader, ref: StreamRef | None) -> Plan:
+def plan_meta(view: StreamReader, ref: StreamRef | None) -> Plan:
+    """Plan the lookup of the metadata of a stream, its ancestors and its owner."""
     while ref is not None:
         if ref not in view.cached_metas:
             meta_key = keys.meta(ref.slot, view.epoch, ref.id)
-            yield [meta_key, _probe_after(meta_key)]  # User metadata and producer states follow the metadata.
+            yield [meta_key, _probe_after(meta_key)]  # The stream's other small keys follow the metadata.
         meta = view.meta(ref)
         if meta is None:
             return
+        if meta.user_metadata_bytes:
+            yield [keys.user_metadata(ref.slot, view.epoch, ref.id)]
         if meta.owner is not None:
             yield from _plan_usage(view, meta.owner)
         ref = meta.parent.ref if meta.parent is not None and meta.parent.fork_position > meta.remote_upto else None
@@ -72,13 +87,27 @@ def plan_data(view: StreamReader, path: str, start: int, size: int) -> Plan:
         yield from plan_range(view, ref, meta, start, start + size)
 
 
+def is_warm_append(view: StreamReader, command: Command) -> bool:
+    """Return whether a command is an append that reads nothing from the store. This is much faster than a plan."""
+    if type(command) is not Append or command.path not in view.cached_paths:
+        return False
+    return command.producer is None or view.has_cached_producer(command.path, command.producer.id)
+
+
 def plan_command(view: StreamReader, command: Command) -> Plan:
     """Plan the reads that applying a command needs."""
     match command:
+        case Append(producer=producer) if producer is not None:
+            yield from _plan_producer(view, command.path, producer.id)
+        case RenewLease(holder=holder) if holder is not None:
+            yield from _plan_producer(view, command.path, holder.producer_id)
         case Pack(path=path, start=start, end=end):
             yield from plan_data(view, path, start, min(end - start, 4 * DELETED_RANGE_BYTES))
-        case Delete() | Expire() | Trim():
+        case Delete() | Expire():
             yield from plan_data(view, command.path, 0, DELETED_RANGE_BYTES)
+        case Trim():
+            yield from plan_data(view, command.path, 0, DELETED_RANGE_BYTES)
+            yield from plan_data(view, command.path, max(0, command.before - 1), 1)
         case Create():
             yield from plan_stream(view, command.path)
             if command.owner is not None:
@@ -88,7 +117,7 @@ def plan_command(view: StreamReader, command: Command) -> Plan:
                 yield from plan_data(view, command.fork.source, offset.position if offset is not None else -1, 1)
         case Offload(extent=extent):
             ref = extent.block.ref
-            yield from _plan_meta(view, ref)
+            yield from plan_meta(view, ref)
             if (meta := view.meta(ref)) is not None:
                 yield from plan_range(view, ref, meta, extent.start, extent.end)
         case _:
@@ -104,6 +133,14 @@ def plan_listing(prefix: str, after: str) -> Plan:
 def plan_task_index(view: StreamReader, index: TaskIndex, after: StreamRef | None) -> Plan:
     """Plan the start of ``StreamReader.task_streams``."""
     yield [_probe_after(keys.task_range(index, view.epoch, after)[0])]
+
+
+def _plan_producer(view: StreamReader, path: str, producer_id: str) -> Plan:
+    yield from plan_stream(view, path)
+    stream = view.find_live(path)
+    if stream is not None and stream[1].producer_bytes and not view.has_cached_producer(path, producer_id):
+        ref, _ = stream
+        yield [keys.producer(ref.slot, view.epoch, ref.id, producer_id)]
 
 
 def _plan_usage(view: StreamReader, owner: str) -> Plan:

@@ -216,6 +216,11 @@ class StreamReader:
             self._producers.put(ref, producer_id, state)
         return state
 
+    def has_cached_producer(self, path: str, producer_id: str) -> bool:
+        """Return whether the state of a producer in the stream at ``path`` needs no read from the store."""
+        ref = self._paths.get(path)
+        return ref is not None and self._producers.get(ref, producer_id) is not None
+
     def final_message(self, ref: StreamRef, producer_id: str) -> bytes:
         """Return the final message of a lease, which is empty if there is none. It is not cached."""
         return self._kv.get(_DATA, keys.final_message(ref.slot, self.epoch, ref.id, producer_id)) or b""

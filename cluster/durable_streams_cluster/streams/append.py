@@ -77,7 +77,9 @@ def apply_appends(
     wall_ms = stamp.wall_ms if stamp.wall_ms > meta.appended_wall_ms else meta.appended_wall_ms  # noqa: FURB136
     for command in commands:
         body, producer = command.body, command.producer
-        state = (states.get(producer.id) or view.producer(ref, producer.id)) if producer is not None else None
+        state = None
+        if producer is not None and meta.producer_bytes:  # The lookup of a missing key can wait for the disk.
+            state = states.get(producer.id) or view.producer(ref, producer.id)
         if (outcome := _check_append(view, ref, meta, command, state, added_bytes)) is not None:
             outcomes.append(outcome)
             continue

@@ -89,7 +89,7 @@ def renew(
 ) -> tuple[Outcome | QuotaExceeded, list[Write]]:
     """Renew or acquire a lease. Like an append, this also renews the stream's TTL."""
     holder, message = command.holder, command.final_message
-    state = view.producer(ref, holder.producer_id) if holder is not None else None
+    state = view.producer(ref, holder.producer_id) if holder is not None and meta.producer_bytes else None
     if (rejection := _check_renewal(meta, command, state)) is not None:
         return rejection, []
     writes: list[Write] = []

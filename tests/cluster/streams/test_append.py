@@ -1,5 +1,7 @@
 """Appends that are applied as a batch must have the same effect as when they are applied individually."""
 
+from unittest.mock import patch
+
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -136,3 +138,12 @@ def test_fork_is_unaffected_by_append_batching(
     assert batched.apply(fork) == outcome
     if isinstance(outcome, Created):
         assert batched.read("f", START) == sequential.read("f", START)
+
+
+def test_first_producer_of_a_stream_is_not_looked_up() -> None:
+    machine = Machine()
+    machine.apply(c.Create("chat", TEXT, None, None, False, b"", None))
+    command = c.Append("chat", TEXT, b"x", False, None, c.Producer("writer", 0, 0))
+    with patch.object(machine.store, "producer", side_effect=AssertionError("the lookup could wait for the disk")):
+        [outcome], _ = apply_appends(machine.store, [command], STAMP)
+    assert isinstance(outcome, Appended)

@@ -38,6 +38,7 @@ from durable_streams_cluster.features.subscriptions.pacer import Pacer, match_un
 from durable_streams_cluster.features.subscriptions.patterns import Pattern, candidate_prefixes
 from durable_streams_cluster.features.subscriptions.pending import PathPool, PendingStreams
 from durable_streams_cluster.service.local import LocalStreamService
+from durable_streams_cluster.storage.prefetch import plan_listing, plan_stream
 from durable_streams_cluster.streams.metadata import StreamRef
 from durable_streams_cluster.streams.offsets import START, Offset
 from durable_streams_cluster.telemetry.supervisor import RESTART_DELAY_S
@@ -268,6 +269,10 @@ class SubscriptionIndex:
             yield from paths
             after = paths[-1]
 
+    async def prefetch(self, paths: Iterable[str]) -> None:
+        """Load what ``lookup_local`` reads for those of the paths that belong to this shard."""
+        await self._group.prefetcher.load_all(plan_stream(self._view, path) for path in paths if self.is_local(path))
+
     async def run(self) -> None:
         """Keep the index up to date, from node startup until cancelled."""
         try:
@@ -325,6 +330,7 @@ class SubscriptionIndex:
             self._remove(subscription)
         for path in self.scan_paths(LOG_PREFIX):
             await self._pacer.acquire(_SHARED_WORK)
+            await self.prefetch([path])
             self._route_log(path)
 
     def _route_log(self, path: str) -> None:
@@ -405,7 +411,9 @@ class SubscriptionIndex:
         if is_new and subscription.pattern is not None:
             async for path in self.matching_paths(subscription.pattern, subscription.owner):
                 self.refresh_pending(subscription, path)
-        for path in paths:
+        for count, path in enumerate(paths):
+            if count % SCAN_BATCH == 0:
+                await self.prefetch(paths[count : count + SCAN_BATCH])
             await self._pacer.acquire(subscription.owner, match_units(path))
             if not is_new:
                 subscription.pending.end_turn(path)
@@ -432,10 +440,22 @@ class SubscriptionIndex:
     async def matching_paths(self, pattern: Pattern, owner: str | None) -> AsyncIterator[str]:
         """Yield the paths of this shard's streams that match a pattern. The scan counts as work of ``owner``."""
         await self._pacer.acquire(owner, 10)  # Fetching the first batch.
-        for path in self.scan_paths(pattern.prefix):
-            await self._pacer.acquire(owner, match_units(path))
-            if pattern.matches(path) and not path.startswith(RESERVED_PREFIX):
+        after = ""
+        while True:
+            await self._group.prefetcher.load(plan_listing(pattern.prefix, after))
+            paths = self._view.paths(pattern.prefix, after, SCAN_BATCH)
+            if not paths:
+                return
+            matches = []
+            for path in paths:
+                await self._pacer.acquire(owner, match_units(path))
+                if pattern.matches(path) and not path.startswith(RESERVED_PREFIX):
+                    matches.append(path)
+            await self.prefetch(matches)
+            for path in matches:
+                await self._pacer.acquire(owner, match_units(path))  # The caller looks the stream up.
                 yield path
+            after = paths[-1]
 
     def _index_spec(self, subscription: IndexedSubscription) -> None:
         spec = subscription.checked_definition.spec
