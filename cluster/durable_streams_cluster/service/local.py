@@ -438,7 +438,7 @@ class LocalStreamService:
         if self._group.has_failed:
             raise Unavailable("this node has failed and is stopping")
         try:
-            if path not in self._view.cached_paths:
+            if not self._view.has_cached_stream(path):
                 await self._prefetcher.load(plan_stream(self._view, path))
             lookup = await self.expiry.lookup(path, renew=True) if linearizable else self.expiry.lookup_local(path)
             bounds = PageBounds(min(max_bytes or MAX_OFFSET_PART, self._limits.max_read_bytes), limit)
@@ -540,7 +540,7 @@ class LocalStreamService:
     ) -> Page | ReadRejected | None:
         """Return the result of a linearizable ``read`` if it is available without waiting, otherwise None."""
         try:
-            if path not in self._view.cached_paths and not self._prefetcher.is_cached(plan_stream(self._view, path)):
+            if not self._view.has_cached_stream(path) and not self._prefetcher.is_cached(plan_stream(self._view, path)):
                 return None
             lookup = self.expiry.lookup_nowait(path)
             if lookup is None or (isinstance(lookup, tuple) and lookup[1].inherited):

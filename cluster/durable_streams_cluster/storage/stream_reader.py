@@ -216,6 +216,10 @@ class StreamReader:
             self._producers.put(ref, producer_id, state)
         return state
 
+    def has_cached_stream(self, path: str) -> bool:
+        """Return whether neither the path nor the metadata of a stream needs a read from the store."""
+        return self._paths.get(path) in self._metas
+
     def has_cached_producer(self, path: str, producer_id: str) -> bool:
         """Return whether the state of a producer in the stream at ``path`` needs no read from the store."""
         ref = self._paths.get(path)

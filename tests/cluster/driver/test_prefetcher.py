@@ -26,6 +26,7 @@ from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.retention import RetentionManager
 from durable_streams_cluster.service.segment_server import Query, ReadRecords, SegmentServer
+from durable_streams_cluster.storage.prefetch import is_warm_append, plan_stream
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.commands import Delete, Fork, LeaseTerms, Producer
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamRef
@@ -228,3 +229,13 @@ async def test_drain_ends_when_its_last_write_has_waited_for_the_disk(tmp_path: 
             await driver._ready_loop.drain(2 * HANG_TIMEOUT_S)
         with pytest.raises(ShuttingDown):
             await write
+
+
+async def test_cached_path_does_not_count_as_a_cached_stream(tmp_path: Path) -> None:
+    await store_history(tmp_path)
+    async with running_node(tmp_path) as (driver, _):
+        view = driver.group.view
+        assert view.find(PATHS[0]) is not None  # A plan that stops at the metadata has done this.
+        assert not is_warm_append(view, append(PATHS[0]))
+        await driver.group.prefetcher.load(plan_stream(view, PATHS[0]))
+        assert is_warm_append(view, append(PATHS[0]))

@@ -43,16 +43,17 @@ class RocksReader:
         return value
 
     def is_cached(self, family: ColumnFamily, key: bytes) -> bool:
-        """Return whether ``get`` would need only the memtables and the block cache.
+        """Return whether ``get`` would need only the memtables and the block cache. An empty value never counts.
 
         Raises:
             StorageError: The store has failed or is closed.
         """
         if self._fault is not None:
             self._raise_fault()
-        # RocksDB answers that the key may exist, without a value, if it would have to read a file to find out.
+        # If RocksDB would have to read a file, it answers that the key may exist. The value is then None for a missing
+        # data block, but empty for a missing index block.
         may_exist, value = cast("tuple[bool, bytes | None]", self._families[family].key_may_exist(key, True))
-        return value is not None or not may_exist
+        return bool(value) or not may_exist
 
     def load(self, family: ColumnFamily, keys: Sequence[bytes]) -> None:
         """Read the blocks of these keys into the block cache. Only the list form of ``get`` releases the GIL."""

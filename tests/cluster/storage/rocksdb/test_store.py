@@ -1,7 +1,9 @@
 """``RocksKv`` in normal operation and on immediate disk errors. See ``test_crash_recovery.py`` for recovery."""
 
+import os
 import shutil
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -329,3 +331,23 @@ def test_keeps_seq_keys_of_recent_batches(kv: RocksKv) -> None:
     write(kv, 200)
     keys = [key for key, _ in kv._database.items()]
     assert keys == [seq_key(seq) for seq in range(137, 201)] == seq_keys_after_loss(range(0), 200)
+
+
+# --- Block cache
+
+
+def test_key_is_not_cached_if_its_index_block_is_not(tmp_path: Path) -> None:
+    stored = [b"key%04d" % number for number in range(3000)]
+    with closing(RocksKv.open(tmp_path, memory_budget=16 * MIB)) as kv:
+        for first in range(0, len(stored), 500):
+            batch = WriteBatch()
+            for key in stored[first : first + 500]:
+                batch.put(DATA, key, os.urandom(4000))
+            kv.write(batch)
+            kv.flush()
+            wait_for_flush(kv)
+        kv._families[DATA].compact_range(None, None)  # The index blocks of level 0 are always cached.
+    with closing(RocksKv.open(tmp_path, memory_budget=16 * MIB)) as kv:
+        assert not any(kv.is_cached(DATA, key) for key in stored[100:-100])
+        kv.load(DATA, [stored[1000]])
+        assert kv.is_cached(DATA, stored[1000])
