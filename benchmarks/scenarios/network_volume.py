@@ -6,7 +6,7 @@ of the table files from the page cache four times per second, stand for a histor
 On three nodes, 50 live chats start directly after each leadership transfer. On one node, they run while 16 connections
 read random old chats as fast as they can. The exit code is 1 if a goal is missed.
 
-The first run stores the history in --data-dir, which takes about 15 GB, and later runs reuse it. Delete the directory
+The first run stores the history in --data-dir, which takes about 10 GB, and later runs reuse it. Delete the directory
 after a change of the storage format.
 """
 
@@ -30,7 +30,7 @@ from unittest import mock
 
 from benchmarks.loadgen.tokens import Endpoint, run_chats
 from benchmarks.loadgen.wrk import LoadError, wrk
-from benchmarks.scenarios.network_volume_history import UNPACKED_INTERVAL, load_history
+from benchmarks.scenarios.network_volume_history import UNPACKED_INTERVAL, finish_compactions, load_history
 from benchmarks.scenarios.packing import pid_of, read_metric, report, wait_for_compactions
 from benchmarks.suite.cases import Measurement
 from durable_streams_cluster.admin.offline import inspect_data_dir, recover
@@ -44,7 +44,7 @@ from tests.support.server_process import ROOT, Server, running
 
 READ_DELAY_US = 1000
 SYNC_DELAY_US = 2000
-MEMORY_BUDGET = "256MiB"
+MEMORY_BUDGET = 256 * MIB
 EVICTION_INTERVAL_S = 0.25
 LIVE_CHATS = 50
 READ_CONNECTIONS = 16
@@ -147,7 +147,7 @@ def copy_replica(source: Path, target: Path) -> None:
     shutil.rmtree(target / "db")
     shutil.copytree(source / "db", target / "db")  # With hard links, the members would share the page cache.
     shutil.copy(source / "synced-batch", target / "synced-batch")
-    with contextlib.closing(RocksKv.open(target, memory_budget=256 * MIB)) as kv:
+    with contextlib.closing(RocksKv.open(target, memory_budget=MEMORY_BUDGET)) as kv:
         batch = WriteBatch()
         batch.put(ColumnFamily.LOG, keys.INSTANCE_ID, identity.instance_id.to_bytes(8, "big"))
         kv.write(batch)
@@ -157,6 +157,7 @@ def copy_replica(source: Path, target: Path) -> None:
 def distribute_history(folder: Path) -> None:
     """Copy the store of the cluster's first member to the other members, and to the single node."""
     first, *others = sorted((folder / "cluster" / "data").iterdir())
+    finish_compactions(first, MEMORY_BUDGET)
     for other in others:
         copy_replica(first, other)
     single = folder / "single" / "data"
@@ -187,7 +188,7 @@ def _format_live(live: Measurement) -> str:
 
 def measure_leader_changes(folder: Path, history: History, disk: SlowDisk, rounds: int, seconds: float) -> list[float]:
     """Return the p99 of live chats after each leadership transfer, in milliseconds."""
-    cluster = LocalCluster(folder / "cluster", memory_budget=MEMORY_BUDGET)
+    cluster = LocalCluster(folder / "cluster", memory_budget=str(MEMORY_BUDGET))
     cluster.base_port = history.base_port
     results = []
     with cold_page_cache(cluster.folder), disk.running(cluster):
@@ -231,7 +232,7 @@ def run_read_trial(server: Server, history: History, disk: SlowDisk, form: str, 
 
 def measure_reads(folder: Path, history: History, disk: SlowDisk, rounds: int, seconds: float) -> dict[str, bool]:
     """Measure one node with a warm and with a cold page cache. Return whether each goal is met."""
-    server = Server(folder / "single", memory_budget=MEMORY_BUDGET)
+    server = Server(folder / "single", memory_budget=str(MEMORY_BUDGET))
     rates: dict[tuple[str, str], float] = {}
     worst_p99_ms: dict[tuple[str, str], float] = {}
     with disk.running(server):

@@ -79,15 +79,6 @@ def _stage_chat(store: StreamStore, batch: WriteBatch, number: int, content: Con
             store.stage(batch, [write])
 
 
-def _wait_for_compactions() -> None:
-    """Wait until this process uses almost no CPU time, so that no copy of the store has to repeat the work."""
-    while True:
-        before_s = time.process_time()
-        time.sleep(2)
-        if time.process_time() - before_s < 0.05:
-            return
-
-
 def load_history(data_dir: Path, max_chats: int, max_seconds: float) -> int:
     """Add chats to the store in ``data_dir``, and return their number."""
     tokens = read_tokens()
@@ -110,5 +101,15 @@ def load_history(data_dir: Path, max_chats: int, max_seconds: float) -> int:
                 kv.check_health()
                 report(f"loaded {chats:,} chats")
         kv.flush()
-        _wait_for_compactions()
     return chats
+
+
+def finish_compactions(data_dir: Path, memory_budget: int) -> None:
+    """Run the compactions that a node with this budget would start, so that no copy of the store repeats them."""
+    with contextlib.closing(RocksKv.open(data_dir, memory_budget=memory_budget)) as kv:
+        while True:
+            kv.check_health()
+            before_s = time.process_time()
+            time.sleep(2)
+            if time.process_time() - before_s < 0.05:
+                return
