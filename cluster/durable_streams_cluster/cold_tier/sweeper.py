@@ -7,7 +7,7 @@ the view is in which the sweep finds that.
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator
 from itertools import islice
 
 from durable_streams_cluster.cold_tier.ownership import PrefixOwner
@@ -17,6 +17,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.cold_reader import ColdReader, group_nearby
 from durable_streams_cluster.service.packer import Pacer
 from durable_streams_cluster.storage.bucket import Bucket
+from durable_streams_cluster.storage.prefetch import plan_meta_and_range
 from durable_streams_cluster.streams import offloading
 from durable_streams_cluster.streams.blocks import decode_block
 from durable_streams_cluster.streams.commands import FinishSweep, ForgetObject, RetireObject
@@ -88,7 +89,7 @@ class Sweeper:
         is_complete = True
         async for row in self._scan_rows(newest):
             if row.retired_ms is None:
-                live = await self._pacer.run(self._find_live_extents(row))
+                live = await self._find_live_extents(row)
                 must_move = row.is_damaged or row.prefix != prefix or 2 * sum(extent.size for extent in live) < row.size
                 moving = [extent for extent in live if must_move or extent.is_cut]
                 is_complete &= await self._rewrite(moving)
@@ -96,7 +97,7 @@ class Sweeper:
                     candidates.append(row)
         await self._uploader.flush()
         for row in candidates:
-            if not await self._pacer.run(self._find_live_extents(row)):
+            if not await self._find_live_extents(row):
                 await self._group.propose(RetireObject(row.number))
         has_prefix = await self._delete_garbage()
         if not is_complete:
@@ -113,7 +114,7 @@ class Sweeper:
             return
         cut: list[ColdExtent] = []
         async for row in self._scan_rows():  # A sweep can move a cut block to an object that is added meanwhile.
-            extents = [extent for extent in await self._pacer.run(self._find_live_extents(row)) if extent.is_cut]
+            extents = [extent for extent in await self._find_live_extents(row) if extent.is_cut]
             await self._rewrite(extents)
             cut += extents
         if cut:
@@ -135,13 +136,19 @@ class Sweeper:
             number = rows[-1].number + 1
             await asyncio.sleep(0)
 
-    def _find_live_extents(self, row: ObjectRow) -> Generator[None, None, list[ColdExtent]]:
+    async def _find_live_extents(self, row: ObjectRow) -> list[ColdExtent]:
         live: list[ColdExtent] = []
-        for count, block in enumerate(self._view.object_blocks(row.number), 1):
-            extents = offloading.find_extents(self._view, block)
-            live += (extent for extent in extents if extent.object_number == row.number and extent.block == block)
-            if count % _SLICE_ITEMS == 0:
-                yield
+        blocks = self._view.object_blocks(row.number)
+        for first in range(0, len(blocks), _SLICE_ITEMS):
+            batch = blocks[first : first + _SLICE_ITEMS]
+            started_ns = self._group.metrics.monotonic_ns()
+            plans = (plan_meta_and_range(self._view, block.ref, block.start, block.end) for block in batch)
+            await self._group.prefetcher.load_all(plans)
+            for block in batch:
+                extents = offloading.find_extents(self._view, block)
+                live += (extent for extent in extents if extent.object_number == row.number and extent.block == block)
+            # The wait for the disk counts too, so that a sweep leaves most of the disk's capacity to clients.
+            await self._pacer.charge((self._group.metrics.monotonic_ns() - started_ns) / 1e9)
         return live
 
     async def _rewrite(self, extents: list[ColdExtent]) -> bool:

@@ -18,7 +18,7 @@ from durable_streams_cluster.driver.admission import refusal_to_error
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.cold_reader import ColdReader
 from durable_streams_cluster.service.scan import run_slices
-from durable_streams_cluster.storage.prefetch import SEARCH_PREFETCH_BYTES, Plan, plan_meta, plan_range
+from durable_streams_cluster.storage.prefetch import SEARCH_PREFETCH_BYTES, Plan, plan_meta_and_range
 from durable_streams_cluster.streams import forks, ownership, read, retention, seek
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamMeta, StreamRef
 from durable_streams_cluster.streams.view import ChunkedRecord, Record, limit_records
@@ -153,10 +153,6 @@ class SegmentServer:
 
     def _plan(self, query: Query) -> Plan:
         """Plan the lookup of the segment, and the read of the data at which the operation starts."""
-        ref = query.segment.ref
-        yield from plan_meta(self._view, ref)
-        if (meta := self._view.meta(ref)) is None:
-            return
         match query.operation:
             case ReadRecords(start=start):
                 end = start + query.work_bytes
@@ -167,7 +163,7 @@ class SegmentServer:
             case _:
                 end = query.segment.hi
                 start = end - SEARCH_PREFETCH_BYTES
-        yield from plan_range(self._view, ref, meta, max(start, query.head), end)
+        return plan_meta_and_range(self._view, query.segment.ref, max(start, query.head), end)
 
     async def _answer_in_slices(self, query: Query) -> Answer:
         async with self._queue.permit(query.work_bytes):

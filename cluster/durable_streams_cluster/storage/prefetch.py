@@ -77,6 +77,13 @@ def plan_range(view: StreamReader, ref: StreamRef, meta: StreamMeta, start: int,
     yield probes
 
 
+def plan_meta_and_range(view: StreamReader, ref: StreamRef, start: int, end: int) -> Plan:
+    """Plan the lookup of a stream's metadata, and a read of its local data between two byte positions."""
+    yield from plan_meta(view, ref)
+    if (meta := view.meta(ref)) is not None:
+        yield from plan_range(view, ref, meta, start, end)
+
+
 def plan_data(view: StreamReader, path: str, start: int, size: int) -> Plan:
     """Plan a lookup, and a read of ``size`` bytes from position ``start``. A negative start counts from the tail."""
     yield from plan_stream(view, path)
@@ -116,10 +123,7 @@ def plan_command(view: StreamReader, command: Command) -> Plan:
                 offset = command.fork.offset
                 yield from plan_data(view, command.fork.source, offset.position if offset is not None else -1, 1)
         case Offload(extent=extent):
-            ref = extent.block.ref
-            yield from plan_meta(view, ref)
-            if (meta := view.meta(ref)) is not None:
-                yield from plan_range(view, ref, meta, extent.start, extent.end)
+            yield from plan_meta_and_range(view, extent.block.ref, extent.start, extent.end)
         case _:
             if command.path:
                 yield from plan_stream(view, command.path)

@@ -1,6 +1,7 @@
 """The rewriting of blocks, and the deletion of garbage."""
 
 import asyncio
+from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
 
@@ -8,6 +9,7 @@ import pytest
 
 from durable_streams_cluster.cold_tier import sweeper
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.bucket import decrypt_block
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams.blocks import decode_block
@@ -15,7 +17,7 @@ from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, Pu
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.streams.offsets import Offset
 from tests.cluster.cold_tier.harness import BODY, DELAY_S, ColdNode, start_cold_node
-from tests.support.virtual_time_node import create
+from tests.support.virtual_time_node import SimulatedDisk, create
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -291,3 +293,20 @@ async def test_schedule_survives_restart_and_failed_sweep_pauses() -> None:
     with pytest.raises(Unavailable):
         await restarted.tier.sweeper.sweep_if_due()
     await restarted.tier.sweeper.sweep_if_due()
+
+
+async def test_sweep_prefetches_the_extents_that_it_examines(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = await start_with_chats(3)
+    loaded: set[bytes] = set()
+
+    def load(_disk: object, stored_keys: Sequence[bytes], done: Callable[[None], None]) -> None:
+        loaded.update(stored_keys)
+        done(None)
+
+    monkeypatch.setattr(node.kv, "is_cached", lambda _family, key: key in loaded)
+    monkeypatch.setattr(SimulatedDisk, "load", load, raising=False)
+    await node.sweep()
+    for number in range(3):
+        for extent in node.extents(f"chat{number}"):
+            ref = extent.block.ref
+            assert keys.cold_extent(ref.slot, node.view.epoch, ref.id, extent.end) + b"\0" in loaded
