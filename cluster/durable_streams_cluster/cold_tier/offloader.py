@@ -41,8 +41,8 @@ class Offloader:
 
     async def _offload(self, path: str) -> bool:
         for count in range(MAX_BLOCKS_PER_TURN):
-            await self._selector.prefetch(path, self._uploader.next_start)
-            if not await self._uploader.add(self._collect(path)):
+            may_be_due = await self._selector.prefetch(path, self._uploader.next_start)
+            if not (may_be_due and await self._uploader.add(self._collect(path))):
                 return count > 0
         self._selector.unfinished.append(path)
         return True

@@ -44,6 +44,8 @@ SLICE_S = 0.001
 """Time after which the packer yields to the event loop even at full speed."""
 APPLY_S = 0.0005
 """Estimated time to replicate and apply one ``Pack``, which counts against the share."""
+LOOKUP_S = 0.0005
+"""Estimated time to prefetch the metadata of a stream, which counts against the share."""
 
 
 class Pacer:
@@ -139,17 +141,28 @@ class StreamSelector:
             paths += [path for path in await self._scanner.next_batch() if path not in self._queue]
         return dict.fromkeys(paths)
 
-    async def prefetch(self, path: str, find_start: Callable[[StreamRef, StreamMeta], int]) -> None:
-        """Load what ``check_age`` reads, and the data of the block that starts at the result of ``find_start``."""
+    async def prefetch(self, path: str, find_start: Callable[[StreamRef, StreamMeta], int]) -> bool:
+        """Load what ``check_age`` reads, and the data of the block that starts at the result of ``find_start``.
+
+        Returns:
+            False if the metadata already shows that nothing is due. The caller must then skip the stream.
+        """
         view, prefetcher = self._group.view, self._group.prefetcher
+        if not view.has_cached_stream(path):
+            await self._pacer.charge(LOOKUP_S)
         await prefetcher.load(plan_stream(view, path))
         ref = view.find(path)
         meta = view.meta(ref) if ref is not None else None
         if ref is None or meta is None or not self.is_eligible(ref, meta):
-            return
+            return False
         start = find_start(ref, meta)
-        if meta.tail - start >= packing.MIN_PACK_BYTES:
-            await prefetcher.load(chain(plan_data(view, path, -1, 1), plan_data(view, path, start, MAX_BLOCK_BYTES)))
+        if meta.tail - start < packing.MIN_PACK_BYTES:
+            return False
+        if meta.created_at >= self._group.cluster_time_ms() - self.min_age_ms:
+            self._enqueue(path)
+            return False
+        await prefetcher.load(chain(plan_data(view, path, -1, 1), plan_data(view, path, start, MAX_BLOCK_BYTES)))
+        return True
 
     def is_eligible(self, ref: StreamRef, meta: StreamMeta) -> bool:
         """Return False for an internal stream, and for one whose blocks state compaction would soon replace."""
@@ -202,7 +215,8 @@ class Packer:
             for path in await self._selector.next_batch():
                 command = None
                 with self._group.supervisor.report_errors("packer", path=path):
-                    await self._selector.prefetch(path, lambda _, meta: packing.pack_start(meta))
+                    if not await self._selector.prefetch(path, lambda _, meta: packing.pack_start(meta)):
+                        continue
                     command = await self._pacer.run(self._build(path))
                     if command is not None and self._is_stale(command):
                         continue  # Replicas would ignore it, but it could put erased data back into their logs.

@@ -162,3 +162,15 @@ async def test_pacer_limits_work_only_under_traffic(traffic: str, share: float) 
 
     await pacer.run(work())
     assert work_s / (metrics.monotonic_ns() / 1e9) == pytest.approx(share, rel=0.05)
+
+
+async def test_reads_no_record_of_a_stream_that_is_too_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = await start_node()
+    await write(world, "chat")
+    packer = new_packer(world)
+    with monkeypatch.context() as patch:
+        patch.setattr(world.driver.group.view, "timed_records", lambda *_: pytest.fail("a record was read"))
+        await packer.run_round()
+    await asyncio.sleep(AGE_S + 1)
+    await packer.run_round()
+    assert count_packed(world, "chat") == 10
