@@ -7,12 +7,14 @@ On three nodes, 50 live chats start directly after each leadership transfer. On 
 read random old chats as fast as they can. The exit code is 1 if a goal is missed.
 
 The first run stores the history in --data-dir, which takes about 10 GB, and later runs reuse it. Delete the directory
-after a change of the storage format.
+after a change of the storage format. The warm rounds lock 3 GB of memory, which needs root or a high ulimit -l.
 """
 
 import argparse
 import contextlib
+import ctypes
 import json
+import mmap
 import os
 import random
 import shutil
@@ -31,7 +33,7 @@ from unittest import mock
 from benchmarks.loadgen.tokens import Endpoint, run_chats
 from benchmarks.loadgen.wrk import LoadError, wrk
 from benchmarks.scenarios.network_volume_history import UNPACKED_INTERVAL, finish_compactions, load_history
-from benchmarks.scenarios.packing import pid_of, read_metric, report, wait_for_compactions
+from benchmarks.scenarios.packing import pid_of, read_metric, report
 from benchmarks.suite.cases import Measurement
 from durable_streams_cluster.admin.offline import inspect_data_dir, recover
 from durable_streams_cluster.common.limits import MIB
@@ -48,6 +50,8 @@ MEMORY_BUDGET = 256 * MIB
 EVICTION_INTERVAL_S = 0.25
 LIVE_CHATS = 50
 READ_CONNECTIONS = 16
+MCL_CURRENT = 1
+"""The flag of ``mlockall`` that locks the existing mappings."""
 
 
 class History(NamedTuple):
@@ -109,10 +113,18 @@ def _table_files(folder: Path) -> list[Path]:
     return [file for file in folder.rglob("*") if file.suffix in (".sst", ".blob")]
 
 
-def fill_page_cache(folder: Path) -> None:
-    for file in _table_files(folder):
-        with contextlib.suppress(FileNotFoundError):
-            file.read_bytes()
+@contextlib.contextmanager
+def warm_page_cache(folder: Path) -> Iterator[None]:
+    """Lock the table files under ``folder`` into the page cache. Some virtual machines drop idle pages in seconds."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    with contextlib.ExitStack() as stack:
+        for file in _table_files(folder):
+            with contextlib.suppress(FileNotFoundError), file.open("rb") as opened:
+                stack.enter_context(mmap.mmap(opened.fileno(), 0, prot=mmap.PROT_READ))
+        if libc.mlockall(MCL_CURRENT) != 0:
+            raise LoadError(f"cannot lock the store in memory: {os.strerror(ctypes.get_errno())}; raise ulimit -l")
+        stack.callback(libc.munlockall)
+        yield
 
 
 def evict_page_cache(folder: Path) -> None:
@@ -236,11 +248,10 @@ def measure_reads(folder: Path, history: History, disk: SlowDisk, rounds: int, s
     rates: dict[tuple[str, str], float] = {}
     worst_p99_ms: dict[tuple[str, str], float] = {}
     with disk.running(server):
-        wait_for_compactions(server)
         first_term = read_metric(server, "raft_term")
-        fill_page_cache(server.folder)
-        for cache, context in (("warm", contextlib.nullcontext()), ("cold", cold_page_cache(server.folder))):
-            with context:
+        # The cold rounds come first, so that they include the work that follows a start.
+        for cache, set_page_cache in (("cold", cold_page_cache), ("warm", warm_page_cache)):
+            with set_page_cache(server.folder):
                 for form in ("packed", "unpacked"):
                     report(f"one node, {cache} cache, {form} chats:")
                     trials = [run_read_trial(server, history, disk, form, seconds) for _ in range(rounds)]
