@@ -12,6 +12,7 @@ from durable_streams_cluster.admin.shards import ShardAdmin
 from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.admin.write_mode import WriteModeSetter
 from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.single_flight import SingleFlight
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.membership.endpoint import PeerEndpoint
 from durable_streams_cluster.replica.bootstrap import BootstrapInfo
@@ -68,6 +69,7 @@ class AdminService:
         self._peers = peers
         self._standalone_reason = standalone_reason
         self._diagnostics = diagnostics
+        self._diagnoses = SingleFlight[None, dict[str, str]]()
 
     async def status(self, *, members_only: bool, shard: int | None = None) -> StatusResponse:
         """Return the members of one shard or of all and, unless ``members_only``, the status of each."""
@@ -117,8 +119,9 @@ class AdminService:
         return await self._joined.write_modes.set_mode(request)
 
     async def diagnose(self) -> Mapping[str, str]:
-        """Return the files of a diagnostics bundle, by name."""
-        return await collect_reports({**self._diagnostics, "tasks.txt": task_report}, {"process.json": process_report})
+        """Return the files of a diagnostics bundle, by name. Concurrent callers share one bundle."""
+        reports = {**self._diagnostics, "tasks.txt": task_report}
+        return await self._diagnoses.run(None, lambda: collect_reports(reports, {"process.json": process_report}))
 
     @property
     def _joined(self) -> AdminBackend:
