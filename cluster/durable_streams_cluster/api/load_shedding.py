@@ -63,6 +63,11 @@ class LoadShedder:
         self._initial_bytes = 0
         self._completed_bytes = 0
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether there is neither a limit nor a pass, so that writes which leave an empty queue need no report."""
+        return self.limit_bytes is None and self._remaining_writes <= 0
+
     def measure(self, queued_bytes: int) -> Usage:
         """Return the use of the limit."""
         return Usage(0, 0) if self.limit_bytes is None else Usage(queued_bytes, self.limit_bytes)

@@ -308,7 +308,7 @@ class ReadyLoop:
             self._syncs.request(effects.ready_seq)
         self._sync_if_due()
         self._dispatch(effects, hooks)
-        if effects.completions:
+        if effects.completions and (self._replica.queued_writes or not self._admission.shedder.is_idle):
             now_ms = self._metrics.step_started_ns // 1_000_000
             self._admission.record_completions(effects, now_ms)
         if effects.completions and effects.must_sync:

@@ -564,7 +564,10 @@ class LocalStreamService:
             return self._make_page(ref, meta, meta.tail_offset, [])
         start = meta.head_offset if at is OffsetSentinel.START else at
         assert isinstance(start, Offset)
-        if start.position < meta.tail and self._pages.get(_page_key(ref, meta, start, bounds)) is None:
+        page = self._pages.get(_page_key(ref, meta, start, bounds)) if start.position < meta.tail else None
+        if page is not None and at is OffsetSentinel.START and page.size <= SMALL_PAGE_BYTES:
+            return page  # The head needs no check of the offset.
+        if page is None and start.position < meta.tail:
             plan = plan_range(self._view, ref, meta, start.position, start.position + bounds.max_bytes)
             if not self._prefetcher.is_cached(plan):
                 return partial(self._read_after_prefetch, ref, meta, start, bounds)

@@ -26,7 +26,7 @@ from durable_streams_cluster.streams.commands import Create
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
 from durable_streams_cluster.streams.objects import BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
-from durable_streams_cluster.streams.task_index import TaskIndex, indexes_of, indexes_of_metadata
+from durable_streams_cluster.streams.task_index import TaskIndex, indexes_of, indexes_of_metadata, may_join_index
 from durable_streams_cluster.streams.usage import OwnerUsage, stream_usage
 from durable_streams_cluster.streams.user_metadata import UserMetadata
 from durable_streams_cluster.streams.view import (
@@ -98,6 +98,8 @@ class StreamStore:
         self._applied = self.committed.applied
         self._paths: dict[str, StreamRef | None] = {}
         self._metas: dict[StreamRef, StreamMeta | None] = {}
+        self._rewritten: dict[StreamRef, None] = {}
+        """The streams in ``_metas`` that have changed other than by appends and leases."""
         self._user_metadata: dict[StreamRef, UserMetadata | None] = {}
         self._producers: dict[StreamRef, dict[str, ProducerState]] = {}
         self._final_messages: dict[tuple[StreamRef, str], bytes] = {}
@@ -239,6 +241,8 @@ class StreamStore:
                     self._usages[owner] = OwnerUsage(usage.streams, usage.stored_bytes + write.added_bytes)
                 elif owner is not None:
                     self._update_usage(owner, write.ref, write.meta)
+                if write.added_bytes is None:
+                    self._rewritten[write.ref] = None
                 self._metas[write.ref] = write.meta
             elif type(write) is PutProducer:
                 self._producers.setdefault(write.ref, {})[write.producer_id] = write.state
@@ -341,6 +345,8 @@ class StreamStore:
 
     def _stage_task_indexes(self, batch: WriteBatch) -> None:
         for ref, meta in self._metas.items():
+            if meta is not None and ref not in self._rewritten and not may_join_index(self.committed.meta(ref), meta):
+                continue
             stored_meta = self._stored_meta(ref)
             old_indexes = indexes_of(stored_meta)
             new_indexes = indexes_of(meta)
@@ -396,6 +402,7 @@ class StreamStore:
             committed.update_caches(self._paths, self._metas, self._producers, self._usages)
             for staged in (self._paths, self._metas, self._user_metadata, self._producers, self._usages):
                 staged.clear()
+            self._rewritten.clear()
             self._records = {}
             self._record_writes = []
             self._blocks.clear()

@@ -38,6 +38,16 @@ def indexes_of(meta: StreamMeta | None) -> list[TaskIndex]:
     return indexes
 
 
+def may_join_index(before: StreamMeta | None, after: StreamMeta) -> bool:
+    """Return whether appends may have added a stream to an index. This is much faster than ``indexes_of``."""
+    min_bytes = packing.MIN_PACK_BYTES
+    if after.tail < min_bytes:
+        return False
+    if before is None or before.freed or before.gaps or before.parent or before.compacted_prefix:
+        return True
+    return before.tail - before.packed_upto < min_bytes
+
+
 def indexes_of_metadata(user_metadata: UserMetadata | None) -> list[TaskIndex]:
     """Return the indexes that a stream belongs to because of its user metadata."""
     if user_metadata is None or parse_compaction_request(user_metadata.json) is None:
