@@ -247,7 +247,7 @@ class Connection(asyncio.Protocol):
         principal: The principal whose share the connection counts against, if any.
         backlog: Input that waits for a permit.
         is_request_waiting: Whether ``active_exchange`` waits for a permit.
-        unread_bytes, unread_principal: What the connection has reserved in ``SharedState.unread_bodies``, and for whom.
+        unread_bytes, unread_principal: The size and the principal of the reservation in ``SharedState.unread_bodies``.
     """
 
     # CPython accesses the attributes of an instance more slowly if there are more than 30 and they are not slots.
