@@ -282,7 +282,7 @@ def main() -> int:
     history = prepare_history(folder, options.chats, options.load_seconds)
     report(f"the history has {history.chats:,} chats")
     disk = SlowDisk(folder)
-    goals = {}
+    goals: dict[str, bool] = {}
     if 1 in options.nodes:
         goals |= measure_reads(folder, history, disk, options.rounds, options.seconds)
     if 3 in options.nodes:

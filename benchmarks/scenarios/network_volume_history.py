@@ -55,7 +55,7 @@ def _make_content(number: int, tokens: list[bytes]) -> Content:
         position += len(body)
         now_ms += round(rng.expovariate(1 / MEAN_INTERVAL_MS))
         records.append(TimedRecord(Record(position, body), now_ms, FIRST_WALL_MS + now_ms))
-    body = b"".join(timed.record.body for timed in records)
+    body = b"".join(timed.record.load().body for timed in records)
     return Content(body, records, encode_block(Block.from_records(records)))
 
 
@@ -69,7 +69,9 @@ def _stage_chat(store: StreamStore, batch: WriteBatch, number: int, content: Con
     ref = store.find(path)
     assert ref is not None
     if not is_packed:
-        puts = [PutRecord(ref, record, start_ms + at, start_ms + wall_ms) for record, at, wall_ms in content.records]
+        puts = [
+            PutRecord(ref, record.load(), start_ms + at, start_ms + wall_ms) for record, at, wall_ms in content.records
+        ]
         store.stage(batch, puts)
         return
     for write in state_machine.apply(store, Pack(path, ref.id, 0, len(content.body), content.block), stamp).writes:

@@ -225,15 +225,14 @@ async def test_stalled_client_uses_asgi_path_and_gets_backpressure() -> None:
         (connection,) = (candidate for candidate in world.connections if candidate.active_exchange is None)
         connection.pause_writing()  # As the transport does when the client stops reading.
         client.send(post(b"1"))
-        await wait_until(lambda: bool(world.streams.pending))
-        assert world.server.state.tasks
-        world.streams.complete()
+        await wait_until(lambda: bool(world.server.state.tasks))
         client.send(post(b"2"))
         await wait_until(lambda: connection.flow.read_paused)
-        assert not world.streams.pending, "the second append must wait for the first response"
+        assert not world.streams.pending, "no append may start until the client reads again"
         connection.resume_writing()
-        await wait_until(lambda: bool(world.streams.pending))
-        world.streams.complete()
+        for _ in range(2):
+            await wait_until(lambda: bool(world.streams.pending))
+            world.streams.complete()
         assert [await client.status() for _ in range(2)] == [204, 204]
 
 
