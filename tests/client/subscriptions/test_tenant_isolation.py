@@ -205,6 +205,7 @@ STAGES: dict[str, list[tuple[type, str]]] = {
 """The methods before which Eve acts."""
 
 
+@pytest.mark.nightly(part="e2e")
 @pytest.mark.parametrize("consumer", CONSUMERS)
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize(
