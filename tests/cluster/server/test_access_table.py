@@ -6,6 +6,7 @@ To let gateways call a new method on their control link, add it to ``GATEWAY_MET
 """
 
 import asyncio
+import contextlib
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
@@ -427,9 +428,11 @@ async def find_violations(deployment: Deployment, server: str, table: Mapping[st
                 (await deployment.rate_limiter(tenant)).charge(now_ms(), requests=10_000, is_heartbeat=is_heartbeat)
             elif label == BYTE_RATE:
                 (await deployment.rate_limiter(tenant)).charge(now_ms(), append_bytes=10_000)
-            elif label == LIVE_READS:
-                (await deployment.rate_limiter(tenant)).live_reads += 1
-            if (result := await row.send(tenant)) not in expected(row):
+            with contextlib.ExitStack() as stack:
+                if label == LIVE_READS:
+                    stack.enter_context((await deployment.rate_limiter(tenant)).live_read())
+                result = await row.send(tenant)
+            if result not in expected(row):
                 violations.append(f"{name}: {label}: got {result}")
 
         rows = [(name, row) for name, row in table.items() if applies(row)]
