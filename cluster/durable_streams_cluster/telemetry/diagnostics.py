@@ -94,10 +94,15 @@ def task_report() -> str:
     lines = [f"{len(all_tasks)} tasks"]
     for task in itertools.islice(all_tasks, MAX_TASKS):
         lines += [f"task {task.get_name()}", *map(_format_frame, task.get_stack(limit=STACK_DEPTH))]
-    for ident, top_frame in sys._current_frames().items():
-        frames = itertools.islice(traceback.walk_stack(top_frame), STACK_DEPTH)
-        lines += [f"thread {names.get(ident, ident)}", *(_format_frame(frame) for frame, _ in frames)]
+    # A variable for this function's own frame would form a cycle that keeps all tasks and their requests in memory.
+    stacks = {ident: _format_stack(frame) for ident, frame in sys._current_frames().items()}
+    for ident, stack in stacks.items():
+        lines += [f"thread {names.get(ident, ident)}", *stack]
     return "".join(f"{line}\n" for line in lines)
+
+
+def _format_stack(top_frame: FrameType) -> list[str]:
+    return [_format_frame(frame) for frame, _ in itertools.islice(traceback.walk_stack(top_frame), STACK_DEPTH)]
 
 
 def _format_frame(frame: FrameType) -> str:
