@@ -19,6 +19,9 @@ from durable_streams_proto.v1 import admin_pb2 as pb
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse
 from durable_streams_proto.v1.streams_pb2 import Error
 
+DIAGNOSE_METHOD = "/durable_streams.v1.Admin/Diagnose"
+"""Its response is large, so it counts against the response budget."""
+
 _UnaryHandlers = dict[str, Callable[[Any], Awaitable[Message]]]
 """Handlers by method name. Each receives the request message."""
 

@@ -20,6 +20,7 @@ from durable_streams_cluster.common.limits import GRPC_CALLS, KIB, MIB, GrpcLimi
 from durable_streams_cluster.common.write_once import WriteOnce
 from durable_streams_cluster.config.schema import Address
 from durable_streams_cluster.grpc_api.admin_servicer import (
+    DIAGNOSE_METHOD,
     AdminOperations,
     GatewayOperations,
     add_admin_service,
@@ -236,6 +237,7 @@ class GrpcServer:
         large_methods = LARGE_RESPONSE_METHODS | {
             f"/{service.full_name}/{method.name}" for service in self._feature_services for method in service.methods
         }
+        large_methods |= {DIAGNOSE_METHOD}
         call_limits = LimitsInterceptor(
             self._limits,
             runner=self._runner,
