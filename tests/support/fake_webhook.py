@@ -38,9 +38,28 @@ class FakeWebhookServer:
         self.delivered = asyncio.Condition()
         self.url = ""
         self._connections = set[asyncio.StreamWriter]()
+        self._handlers = set[asyncio.Task[None]]()
+        self._is_stopped = False
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve a new connection in a task of its own."""
+        if self._is_stopped:
+            writer.close()
+            return
         self._connections.add(writer)
+        self._handlers.add(asyncio.create_task(self._serve(reader, writer)))
+
+    async def stop(self) -> None:
+        """Close all connections and cancel the responders. Raise the first exception of a responder, if any."""
+        self._is_stopped = True
+        self.close_connections()
+        for handler in self._handlers:
+            handler.cancel()
+        for result in await asyncio.gather(*self._handlers, return_exceptions=True):
+            if isinstance(result, Exception):
+                raise result
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, asyncio.IncompleteReadError), contextlib.closing(writer):
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
@@ -75,10 +94,10 @@ async def respond_done(_: Delivery) -> bytes:
 @contextlib.asynccontextmanager
 async def running_webhook_server() -> AsyncIterator[FakeWebhookServer]:
     receiver = FakeWebhookServer()
-    server = await asyncio.start_server(receiver.serve, LOOPBACK, 0, limit=1 << 24)
+    server = await asyncio.start_server(receiver.accept, LOOPBACK, 0, limit=1 << 24)
     receiver.url = f"http://{LOOPBACK}:{server.sockets[0].getsockname()[1]}/hook"
     try:
         yield receiver
     finally:
         server.close()
-        receiver.close_connections()
+        await receiver.stop()

@@ -119,14 +119,14 @@ async def run_worker_with_subscription_per_tenant(tenants: Tenants) -> None:
 
 async def receive_webhooks(tenants: Tenants) -> None:
     receiver = WebhookReceiver(tenants.client, tenants.name)
-    async with running_webhook_server() as endpoint, asyncio.TaskGroup() as tasks:
+    async with running_webhook_server() as endpoint:
 
         async def respond(request: Delivery) -> bytes:
             wake = await receiver.verify(request.headers, request.body)
             await wake.run(tenants.client, tenants.handle, retry=RETRY, lease_s=LEASE_S)
             return response(200, b"{}")
 
-        endpoint.responder = lambda request: tasks.create_task(respond(request))
+        endpoint.responder = respond
         await tenants.subscribe(webhook=endpoint.url)
         await asyncio.Event().wait()
 
