@@ -62,10 +62,6 @@ erase-within. Each member may rewrite its whole store. The command prints progre
 members; --timeout applies only to each request. If a member is unreachable, the command names it and exits with 1.
 Existing backups, and data that a fork still inherits, are not erased.
 """
-_UNSEAL_NOTICE = (
-    "durable-streams: if a successor has run, this deployment lacks the token revocations that it accepted, even "
-    "while it was read-only. Next step: repeat them, or rotate the signing key\n"
-)
 _READ_ONLY = """\
 Make every shard read-only, or writable again. A read-only deployment serves reads, membership changes and token
 revocations. It rejects writes with 503 and Retry-After, and its TTLs and leases do not run out. The mode survives
@@ -226,8 +222,6 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
         case "read-only":
             mode: Final = "read-only" if options.state == "on" else "writable"
             modes = await admin.set_write_mode(mode, unseal=options.unseal)
-            if options.unseal:
-                sys.stderr.write(_UNSEAL_NOTICE)
             return (json.dumps({"write_modes": modes}) if as_json else admin_output.describe_write_modes(modes)) + "\n"
         case "doctor":
             return await _doctor(admin, options.file, as_json=as_json)

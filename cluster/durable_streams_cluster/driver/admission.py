@@ -238,6 +238,10 @@ def refusal_to_error(rejection: RetryableRejection) -> ClusterError:
             return BackupInProgress("a backup is taking its checkpoints; nothing was stored")
         case ReadOnly(is_sealed=True):
             return Unavailable("this deployment is read-only, because a final backup has sealed it; nothing was stored")
+        case ReadOnly(is_tentative=True):
+            return Unavailable(
+                "this deployment is read-only until `admin read-only off` completes its split; nothing was stored"
+            )
         case ReadOnly():
             return Unavailable("this deployment is read-only for maintenance; nothing was stored")
         case WouldStoreData():

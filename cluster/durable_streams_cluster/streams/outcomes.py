@@ -255,6 +255,7 @@ class ReadOnly(RetryableRejection, frozen=True):
     """The shard is read-only or sealed."""
 
     is_sealed: bool = False
+    is_tentative: bool = False
 
 
 class WouldStoreData(RetryableRejection, frozen=True):

@@ -53,9 +53,14 @@ def restore_group(state: GroupState, point: RestorePoint, jitter: int) -> GroupS
     # A final backup has lost nothing. But its deployment may be unsealed, and must not issue this one's offsets then.
     restored = skip_lost_generations(restored, jitter)
     if not point.predecessor:
-        return replace(restored, write_mode=WriteMode.WRITABLE, origin="")
-    origin = state.origin or point.predecessor
-    return replace(restored, write_mode=WriteMode.READ_ONLY, origin=origin, fencing_floor=state.fencing_floor)
+        return replace(restored, write_mode=WriteMode.WRITABLE, origin="", is_tentative=False)
+    return replace(
+        restored,
+        write_mode=WriteMode.READ_ONLY,
+        origin=state.origin or point.predecessor,
+        fencing_floor=state.fencing_floor,
+        is_tentative=True,
+    )
 
 
 def recover_group(state: GroupState, jitter: int) -> GroupState:

@@ -92,6 +92,8 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     """The ID that clients pin, if the deployment continues another one after a split. Otherwise they pin its own."""
     fencing_floor: int = 0
     """An upper bound on the subscriptions' fencing tokens that were lost in a restore or an unsafe recovery."""
+    is_tentative: bool = False
+    """Whether the shard comes from a split and has never been writable, so that the operator may still discard it."""
 
     @property
     def is_read_only(self) -> bool:

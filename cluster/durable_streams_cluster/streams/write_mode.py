@@ -22,18 +22,22 @@ def set_write_mode(state: GroupState, command: SetWriteMode) -> tuple[WriteModeS
     """Store the requested mode, unless the shard is sealed and the command does not unseal it."""
     if state.write_mode is WriteMode.SEALED and not command.unseal:
         return WriteModeSet(state.write_mode), ()
-    return WriteModeSet(command.mode), (PutGroup(replace(state, write_mode=command.mode)),)
+    is_tentative = state.is_tentative and command.mode is not WriteMode.WRITABLE
+    return WriteModeSet(command.mode), (PutGroup(replace(state, write_mode=command.mode, is_tentative=is_tentative)),)
 
 
 def check_writable(state: GroupState, command: Command) -> ReadOnly | None:
     """Return the rejection if the mode forbids the command.
 
-    The directory stays writable, so that members can join. Tokens can be revoked unless the shard is sealed: the final
-    backup would lack the revocation, so the successor would accept the tokens again.
+    The directory stays writable, so that members can join. Tokens can be revoked, except during a split: until the
+    successor becomes writable, either deployment may be the one that continues, and it would lack the revocation.
     """
     if not state.is_read_only or command.path == DIRECTORY_STREAM:
         return None
     is_sealed = state.write_mode is WriteMode.SEALED
-    if command.path == REVOCATION_STREAM and isinstance(command, Create | Append) and not is_sealed:
+    is_revocation = command.path == REVOCATION_STREAM and isinstance(command, Create | Append)
+    if is_revocation and not is_sealed and not state.is_tentative:
         return None
-    return None if COMMAND_PROPERTIES[type(command)].is_allowed_while_read_only else ReadOnly(is_sealed)
+    if COMMAND_PROPERTIES[type(command)].is_allowed_while_read_only:
+        return None
+    return ReadOnly(is_sealed, state.is_tentative)

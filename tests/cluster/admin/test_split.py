@@ -87,6 +87,7 @@ def test_final_split_is_read_only_and_transfers_no_object(
     for view in read_shards(tmp_path):
         state = view.bucket_state()
         assert view.group_state().write_mode is WriteMode.READ_ONLY
+        assert view.group_state().is_tentative
         assert state.inherited_objects == state.live_objects > 0
         assert state.old_prefixes == (objects[0].parent.name,) != (state.claim.prefix,)
 

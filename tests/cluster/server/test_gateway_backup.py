@@ -185,7 +185,6 @@ async def test_final_backup_seals_until_unsealed(
         assert await run_admin(gateway, "status") == 1
         assert "write mode: sealed" in capsys.readouterr().out
         assert await run_admin(gateway, "read-only", "off", "--unseal") == 0
-        assert "lacks the token revocations" in capsys.readouterr().err
         assert await run_admin(gateway, "status") == 0
         async with Client(gateway, token=GATEWAY_TOKEN) as client:
             await client.stream("s").create()

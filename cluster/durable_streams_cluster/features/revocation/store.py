@@ -63,7 +63,7 @@ class RevocationStore:
 
         Raises:
             BadRequest: The subject is empty, or the time is implausible.
-            ClusterError: The list is full (``Overloaded``), the deployment is sealed, or the write failed.
+            ClusterError: The list is full (``Overloaded``), a split is in progress, or the write failed.
         """
         now_s = (self._clock.wall_ms() + 1) / 1000  # Round up, to cover a token from this millisecond.
         cutoff_s = now_s if issued_before_s is None else issued_before_s
