@@ -50,7 +50,7 @@ WORKLOADS = {
     "lone-append": Workload(1, 200),
     "batched-append": Workload(BATCH_SIZE, 10),
     "delivered-append": Workload(BATCH_SIZE, 10, has_live_readers=True),
-    "read-1kb": Workload(1, 400, method="GET"),
+    "read-1kb": Workload(1, 2000, method="GET"),
     "routed-append": Workload(BATCH_SIZE, 10, uses_gateway=True),
 }
 

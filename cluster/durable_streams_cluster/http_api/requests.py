@@ -76,8 +76,8 @@ class ReadRequest(msgspec.Struct, frozen=True):
     principal: Principal = UNRESTRICTED_PRINCIPAL
     view: str | None = None
     """The name of the read view to return instead of the stream's messages (see ``extensions``)."""
-    has_credentials: bool = False
-    """Whether the request has credentials, possibly for a reverse proxy."""
+    is_private: bool = False
+    """Whether shared caches must not store the response: the request has credentials, possibly for a reverse proxy."""
     accept_encoding: bytes | None = None
     is_event_source: bool = False
     """Whether the client reconnects by itself, as a browser's ``EventSource`` does."""
@@ -100,11 +100,6 @@ class ReadRequest(msgspec.Struct, frozen=True):
     def reports_start(self) -> bool:
         """Whether the response says where it begins. Responses to reads of the base protocol do not."""
         return self.limit is not None or isinstance(self.at, (Tail, Since))
-
-    @property
-    def is_private(self) -> bool:
-        """Whether shared caches must not store the response."""
-        return self.has_credentials or not self.principal.is_anonymous
 
 
 class ListRequest(msgspec.Struct, frozen=True):
@@ -299,7 +294,7 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
     if view is not None and live is not ReadMode.CATCH_UP:
         raise BadRequest("view", "cannot be combined with a live mode")
     offset = validation.parse_read_offset(params.get("offset", "-1"))
-    has_credentials = b"authorization" in headers or b"cookie" in headers
+    is_private = b"authorization" in headers or b"cookie" in headers or not principal.is_anonymous
     request = ReadRequest(
         offset,
         live,
@@ -307,7 +302,7 @@ def decode_read(query: bytes, headers: Headers, principal: Principal = UNRESTRIC
         headers.get(b"if-none-match"),
         principal,
         view,
-        has_credentials,
+        is_private,
         headers.get(b"accept-encoding"),
         is_paged=params.get("paged") == "true",
     )
