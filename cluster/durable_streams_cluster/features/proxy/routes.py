@@ -11,7 +11,7 @@ from durable_streams_cluster.auth.principal import PolicyEpoch, Principal, Usage
 from durable_streams_cluster.auth.scopes import ADMIN, PROXY, Scopes
 from durable_streams_cluster.common.asgi import Message
 from durable_streams_cluster.common.clock import Clock
-from durable_streams_cluster.common.errors import ClusterError, Forbidden, OverQuota
+from durable_streams_cluster.common.errors import ClusterError, Forbidden, Overloaded, OverQuota
 from durable_streams_cluster.config.proxy import ProxyConfig
 from durable_streams_cluster.egress import headers as forwarding
 from durable_streams_cluster.egress.allowlist import Allowlist, Target
@@ -150,6 +150,8 @@ class ProxyApi:
                 recording = await self._responses.start_recording(upstream, headers, principal, auth)
             except OverQuota:
                 raise  # A client would retry after 502, and pay for the upstream request again.
+            except Overloaded:
+                raise  # The usual response names the limit, and tells the client when to retry.
             except (ClusterError, CreateRejectedError) as error:
                 message = f"failed to store the response: {error}"
                 raise proxy_error(502, "STORAGE_ERROR", message, NO_UPSTREAM_RESPONSE) from None

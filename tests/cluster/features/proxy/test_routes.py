@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from durable_streams_cluster.common.errors import Unavailable
+from durable_streams_cluster.common.errors import Overloaded, Unavailable
+from durable_streams_cluster.common.named_limits import Limit
 from durable_streams_cluster.egress.errors import UpstreamError, UpstreamTimeout
 from durable_streams_cluster.streams.commands import Create
 from tests.cluster.features.proxy.servers import (
@@ -160,6 +161,22 @@ async def test_storage_error_closes_upstream_response() -> None:
     created = await proxy.request(CREATE_REQUEST)
     assert asgi.format_response(created).startswith("502 STORAGE_ERROR: ")
     assert created.header(b"upstream-status") == b"502"
+    assert upstream.closed
+
+
+async def test_overload_while_storing_the_response_names_its_limit() -> None:
+    world = await start_node()
+    upstream = FakeResponse()
+    proxy = ProxyProcess(world, upstream)
+
+    def reject(_: object) -> Any:
+        raise Overloaded(Limit.RESPONSE_BYTES, retry_after_s=3)
+
+    world.streams.submit = divert(world.streams, Create, reject)  # type: ignore[method-assign, assignment]
+    created = await proxy.request(CREATE_REQUEST)
+    assert (created.status, created.header(b"retry-after")) == (429, b"3")
+    assert Limit.RESPONSE_BYTES.label.encode() in created.body
+    assert proxy.metrics.limit_registry.rejections == {Limit.RESPONSE_BYTES: 1}
     assert upstream.closed
 
 
