@@ -7,12 +7,32 @@ import os
 import threading
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError, Future
+from contextvars import Context
 from typing import Any, TypeVar
 
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.session import ONE_CLIENT_PER_LOOP
 
 T = TypeVar("T")
+
+
+class _EventLoop(asyncio.SelectorEventLoop):
+    """An event loop that discards the callbacks that arrive after it has closed.
+
+    Closing a gRPC channel cancels its calls, but does not wait for their completions. All event loops of a process
+    share one completion queue, so another loop may receive such a completion and forward it to this one. An exception
+    would be logged as an error of that other loop.
+    """
+
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        try:
+            return super().call_soon_threadsafe(callback, *args, context=context)
+        except RuntimeError:
+            if not self.is_closed():
+                raise
+            return asyncio.Handle(callback, args, self, context)
 
 
 class LoopThread:
@@ -80,7 +100,7 @@ class LoopThread:
                 coroutine.close()
                 raise ClientClosedError("this client was closed")
             if self._running is None:
-                loop = asyncio.new_event_loop()
+                loop = _EventLoop()
                 # A daemon thread, so that a program that forgets to close its client still exits.
                 thread = threading.Thread(target=loop.run_forever, name="durable-streams", daemon=True)
                 self._running, self._thread = (loop, thread), thread
