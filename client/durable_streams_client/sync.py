@@ -1029,8 +1029,8 @@ class Subscription(_blocking.Subscription):
             pattern: A glob over stream paths: ``*`` matches one segment and ``**`` any number of segments.
             streams: Paths to link explicitly. The streams need not exist yet.
             webhook: The URL to notify of new data. If None, workers claim the work; see ``worker``.
-            wake_stream: The stream that notifies those workers, created if necessary. Several subscriptions may share
-                one. Defaults to ``wakes/NAME``.
+            wake_stream: The stream that notifies those workers. It is created if necessary, provided that the token
+                allows it. Several subscriptions may share one. Defaults to ``wakes/NAME``.
             lease_s: How long a lease lasts without a heartbeat, from 1 to 600 seconds.
             description: Free text.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.

@@ -576,6 +576,8 @@ class SubscriptionInfo:
     """The creation time, in Unix milliseconds."""
     signing_key_id: str | None
     """The key that currently signs webhook requests."""
+    owner: str | None
+    """The tenant or principal whose limits the subscription counts against. None without authentication."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ import re
 from typing import Literal, get_args
 from urllib.parse import unquote
 
-Operation = Literal["create", "append", "read", "delete", "list", "subscribe"]
+Operation = Literal["create", "append", "read", "delete", "list", "subscribe", "wake"]
 OPERATIONS: tuple[Operation, ...] = get_args(Operation)
 ALL, WILDCARD, ADMIN, PROXY, REVOKE = "all", "*", "admin", "proxy", "revoke"
 DELEGATE = "delegate"

@@ -20,7 +20,7 @@ examples:
 
 The signing key is in the cluster's auth file, which durable-streams secure creates. A path that ends with / matches
 every stream below it, and * alone matches all streams. A SCOPE is admin, proxy, revoke or OPERATION:PATH. The
-operations are create, append, read, delete, list, subscribe and all; join several with +, as in read+append:chats/.
+operations are create, append, read, delete, list, subscribe, wake and all; join them with +, as in read+append:chats/.
 
 exit codes: 0 success, 2 usage error or no signing key
 """

@@ -3,6 +3,7 @@
 - ``subscription``: ``Subscription``, the handle.
 - ``claim``: ``Claim``, a lease on pending work.
 - ``worker``: ``Worker``, which claims work and passes it to the application.
+- ``owner_rotation``: gives the owners of a worker's subscriptions their turns.
 - ``scheduler``: gives the streams of a claim their turns.
 - ``lease_keeper``: sends a worker's heartbeats and acknowledgements.
 - ``attempts``: ``RetryPolicy`` and ``WorkItem``; counts the attempts to process a message.

@@ -1,8 +1,10 @@
 """A handle to one subscription (PROTOCOL 6, 7)."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from uuid import uuid4
 
+from durable_streams_client.errors import PermissionDeniedError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions import dead_letters
 from durable_streams_client.subscriptions.attempts import RetryPolicy
@@ -46,8 +48,8 @@ class Subscription:
             pattern: A glob over stream paths: ``*`` matches one segment and ``**`` any number of segments.
             streams: Paths to link explicitly. The streams need not exist yet.
             webhook: The URL to notify of new data. If None, workers claim the work; see ``worker``.
-            wake_stream: The stream that notifies those workers, created if necessary. Several subscriptions may share
-                one. Defaults to ``wakes/NAME``.
+            wake_stream: The stream that notifies those workers. It is created if necessary, provided that the token
+                allows it. Several subscriptions may share one. Defaults to ``wakes/NAME``.
             lease_s: How long a lease lasts without a heartbeat, from 1 to 600 seconds.
             description: Free text.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
@@ -62,7 +64,8 @@ class Subscription:
         """
         if webhook is None:
             wake_stream = wake_stream or f"wakes/{self.id}"
-            await Stream(self._session, wake_stream, "application/json").create(timeout_s=timeout_s)
+            with suppress(PermissionDeniedError):  # The `wake` scope suffices for a stream that someone else created.
+                await Stream(self._session, wake_stream, "application/json").create(timeout_s=timeout_s)
         spec = SubscriptionSpec(
             type="pull-wake" if webhook is None else "webhook",
             pattern=pattern,

@@ -33,6 +33,7 @@ from durable_streams_client.streams.consumer import Consumer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import RetryPolicy, StreamAttempts, WorkItem
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
+from durable_streams_client.subscriptions.owner_rotation import OwnerRotation
 from durable_streams_client.subscriptions.scheduler import TURN_S, Handler, StreamScheduler
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.session import Session
@@ -90,6 +91,7 @@ class Worker:
         self._next_event: asyncio.Task[Page] | None = None
         self._candidates: OrderedDict[str, str] = OrderedDict()
         """Subscriptions that may have work, each with the idempotency key of its next claim."""
+        self._rotation = OwnerRotation(session)
         self._postponed_until_s: dict[str, float] = {}
         """The subscriptions that wait for quota, each with the loop time at which it becomes a candidate again."""
         self._unsent: dict[str, dict[str, StreamAck]] = {}
@@ -150,7 +152,7 @@ class Worker:
     async def run(self, handler: Handler, *, concurrency: int = 10) -> None:
         """Call a handler for each work item, in order within each stream and concurrently across streams.
 
-        Streams take turns, so that the backlog of one does not delay the others.
+        Owners and streams take turns, so that the backlog of one does not delay the others.
 
         Returns after ``idle_s`` seconds without work. An exception from the handler is logged and counts as a failed
         attempt. A handler call is cancelled if it exceeds the policy's ``timeout_s``, or if the lease is lost.
@@ -251,7 +253,8 @@ class Worker:
         while True:
             self._resume_postponed()
             while self._candidates:
-                name, idempotency_key = next(iter(self._candidates.items()))
+                name = await self._choose_candidate()
+                idempotency_key = self._candidates[name]
                 if (grant := await self._claim(name, idempotency_key)) is not None:
                     lease = SubscriptionLeaseKeeper(self._session, grant, self._unsent.setdefault(name, {}))
                     review = partial(self._review, idempotency_key)
@@ -274,6 +277,12 @@ class Worker:
             if not await self._wait_for_event(self._events, wait_s) and self._subscription:
                 await self._poll()
 
+    async def _choose_candidate(self) -> str:
+        if len(self._candidates) > 1:
+            await self._collect_events()  # Otherwise, a series of short claims would hide the work of other owners.
+            await self._rotation.look_up(self._candidates)
+        return self._rotation.choose(self._candidates)
+
     async def _claim(self, name: str, idempotency_key: str) -> SubscriptionLeaseGrant | None:
         subscriptions, timeout_s = self._session.transport.subscriptions, self._session.timeout()
         try:
@@ -295,6 +304,7 @@ class Worker:
             claim = None
         # Keep the key until there is a response: a retry with it receives the lease that the first attempt acquired.
         self._candidates.pop(name, None)
+        self._rotation.record_turn(name)
         return claim
 
     def _add_candidate(self, name: str) -> None:

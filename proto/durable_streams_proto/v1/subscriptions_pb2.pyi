@@ -139,6 +139,7 @@ class SubscriptionInfo(_message.Message):
     SUSPENDED_FIELD_NUMBER: _builtins.int
     BACKLOG_FIELD_NUMBER: _builtins.int
     LAST_ERROR_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
     SIGNING_KEY_ID_FIELD_NUMBER: _builtins.int
     JWKS_URL_FIELD_NUMBER: _builtins.int
@@ -162,6 +163,8 @@ class SubscriptionInfo(_message.Message):
     """The worker that holds the lease."""
     suspended: _builtins.bool
     """Whether the subscription's credential was revoked or lost a scope. It keeps its cursors, but wakes no worker."""
+    owner: _builtins.str
+    """The tenant or principal whose limits the subscription counts against. Absent without authentication."""
     signing_key_id: _builtins.str
     """Webhook subscriptions only: the ID of the current signing key, and the URL of the JWK set that contains it."""
     jwks_url: _builtins.str
@@ -193,13 +196,14 @@ class SubscriptionInfo(_message.Message):
         suspended: _builtins.bool = ...,
         backlog: Global___Backlog | None = ...,
         last_error: Global___DeliveryFailure | None = ...,
+        owner: _builtins.str | None = ...,
         streams: _abc.Iterable[Global___LinkedStream] | None = ...,
         signing_key_id: _builtins.str | None = ...,
         jwks_url: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "description", b"description", "holder", b"holder", "jwks_url", b"jwks_url", "last_error", b"last_error", "pattern", b"pattern", "signing_key_id", b"signing_key_id", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_owner", b"_owner", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "description", b"description", "holder", b"holder", "jwks_url", b"jwks_url", "last_error", b"last_error", "owner", b"owner", "pattern", b"pattern", "signing_key_id", b"signing_key_id", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "created_at_ms", b"created_at_ms", "description", b"description", "failing", b"failing", "generation", b"generation", "holder", b"holder", "id", b"id", "jwks_url", b"jwks_url", "last_error", b"last_error", "lease_ttl_ms", b"lease_ttl_ms", "pattern", b"pattern", "pending", b"pending", "signing_key_id", b"signing_key_id", "streams", b"streams", "suspended", b"suspended", "type", b"type", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_description", b"_description", "_holder", b"_holder", "_jwks_url", b"_jwks_url", "_owner", b"_owner", "_pattern", b"_pattern", "_signing_key_id", b"_signing_key_id", "_wake_stream", b"_wake_stream", "_webhook_url", b"_webhook_url", "backlog", b"backlog", "created_at_ms", b"created_at_ms", "description", b"description", "failing", b"failing", "generation", b"generation", "holder", b"holder", "id", b"id", "jwks_url", b"jwks_url", "last_error", b"last_error", "lease_ttl_ms", b"lease_ttl_ms", "owner", b"owner", "pattern", b"pattern", "pending", b"pending", "signing_key_id", b"signing_key_id", "streams", b"streams", "suspended", b"suspended", "type", b"type", "wake_stream", b"wake_stream", "webhook_url", b"webhook_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__description: _TypeAlias = _typing.Literal["description"]  # noqa: Y015
     _WhichOneofArgType__description: _TypeAlias = _typing.Literal["_description", b"_description"]  # noqa: Y015
@@ -207,6 +211,8 @@ class SubscriptionInfo(_message.Message):
     _WhichOneofArgType__holder: _TypeAlias = _typing.Literal["_holder", b"_holder"]  # noqa: Y015
     _WhichOneofReturnType__jwks_url: _TypeAlias = _typing.Literal["jwks_url"]  # noqa: Y015
     _WhichOneofArgType__jwks_url: _TypeAlias = _typing.Literal["_jwks_url", b"_jwks_url"]  # noqa: Y015
+    _WhichOneofReturnType__owner: _TypeAlias = _typing.Literal["owner"]  # noqa: Y015
+    _WhichOneofArgType__owner: _TypeAlias = _typing.Literal["_owner", b"_owner"]  # noqa: Y015
     _WhichOneofReturnType__pattern: _TypeAlias = _typing.Literal["pattern"]  # noqa: Y015
     _WhichOneofArgType__pattern: _TypeAlias = _typing.Literal["_pattern", b"_pattern"]  # noqa: Y015
     _WhichOneofReturnType__signing_key_id: _TypeAlias = _typing.Literal["signing_key_id"]  # noqa: Y015
@@ -221,6 +227,8 @@ class SubscriptionInfo(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__holder) -> _WhichOneofReturnType__holder | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__jwks_url) -> _WhichOneofReturnType__jwks_url | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__owner) -> _WhichOneofReturnType__owner | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__pattern) -> _WhichOneofReturnType__pattern | None: ...
     @_typing.overload

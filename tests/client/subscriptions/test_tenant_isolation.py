@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 from durable_streams_client import Client, RetryPolicy, Worker, WorkItem, sync, tokens
-from durable_streams_client.errors import QuotaExceededError, StreamNotFoundError
+from durable_streams_client.errors import PermissionDeniedError, QuotaExceededError, StreamNotFoundError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import StreamAttempts
 from durable_streams_client.subscriptions.lease_keeper import SubscriptionLeaseKeeper
@@ -330,8 +330,8 @@ def secured_server(tmp_path: Path) -> Iterator[Server]:
         yield node
 
 
-def connect(server: Server, subject: str, scope: str) -> Client:
-    token = tokens.mint(SIGNING_KEY, subject=subject, allow=[scope, "read+create+append:wakes"], ttl_s=600)
+def connect(server: Server, subject: str, scope: str, wake_scope: str = "read+create+append:wakes") -> Client:
+    token = tokens.mint(SIGNING_KEY, subject=subject, allow=[scope, wake_scope], ttl_s=600)
     return Client(f"{LOOPBACK}:{server.ports['grpc']}", token=token)
 
 
@@ -379,3 +379,59 @@ async def test_subscription_that_the_worker_cannot_claim_does_not_stop_it(secure
         await eve.stream("wakes").append(b'[{"subscription_id": "eve"}, {"subscription_id": "%b"}]' % (b"x" * 300))
         await create_job(backend, "second", "tenants/bob/second")
         assert (await anext(worker)).subscription == "second"
+
+
+async def test_tenant_can_use_a_shared_wake_stream_without_the_right_to_change_it(secured_server: Server) -> None:
+    async with (
+        connect(secured_server, "backend", "all:tenants/") as backend,
+        connect(secured_server, "eve", "all:tenants/eve/", "wake:wakes") as eve,
+        backend.worker("wakes", retry=RETRY) as worker,
+    ):
+        wakes = eve.stream("wakes", content_type=JSON)
+        with pytest.raises(PermissionDeniedError):
+            await wakes.create()
+        await backend.stream("wakes", content_type=JSON).create()
+        await create_job(eve, "eve", "tenants/eve/queue")
+        with pytest.raises(PermissionDeniedError):
+            await wakes.close()
+        with pytest.raises(PermissionDeniedError):
+            await wakes.append({"subscription_id": "forged"})
+        assert (await anext(worker)).subscription == "eve"
+
+
+@pytest.mark.parametrize("is_iterated", [False, True], ids=["run", "iterate"])
+async def test_owner_of_many_subscriptions_gets_one_turn(secured_server: Server, is_iterated: bool) -> None:
+    served = asyncio.Queue[str]()
+
+    async def handle(work: WorkItem) -> None:
+        served.put_nowait(work.subscription)
+
+    async def serve(worker: Worker) -> None:
+        if is_iterated:
+            async for work in worker:
+                await handle(work)
+        else:
+            await worker.run(handle)
+
+    async with (
+        connect(secured_server, "backend", "all:users/") as backend,
+        connect(secured_server, "eve", "all:users/eve/") as eve,
+        connect(secured_server, "bob", "all:users/bob/") as bob,
+        backend.worker("wakes", retry=RETRY) as worker,
+        asyncio.TaskGroup() as tasks,
+    ):
+        jobs = eve.stream("users/eve/jobs", content_type=JSON)
+        for number in range(12):
+            await eve.subscription(f"eve-{number}").create(streams=[jobs.path], wake_stream="wakes", lease_s=LEASE_S)
+        await jobs.create(body=b"[%b]" % b",".join([b"1"] * 20_000))
+        working = tasks.create_task(serve(worker))
+        await served.get()
+        await create_job(bob, "bob", "users/bob")
+        while not served.empty():
+            served.get_nowait()
+        served_before_bob = set()
+        while (name := await served.get()) != "bob":
+            served_before_bob.add(name)
+        working.cancel()
+        await asyncio.wait({working})
+    assert len(served_before_bob) < 6

@@ -60,7 +60,7 @@ def test_listing_requires_scope_for_whole_prefix(text: str, prefix: str, allowed
     ("text", "message"),
     [
         ("read", "expected OPERATION:PATH"),
-        ("write:a", "unknown operation 'write'; expected create, append, read, delete, list, subscribe or all"),
+        ("write:a", "unknown operation 'write'; expected create, append, read, delete, list, subscribe, wake or all"),
         ("read+:a", "unknown operation ''"),
         ("read:", "use \\* for all streams"),
         ("read:chats/*", "such as chats/"),

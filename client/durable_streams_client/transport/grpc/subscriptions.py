@@ -176,6 +176,7 @@ def _decode_info(info: pb.SubscriptionInfo) -> SubscriptionInfo:
         if info.HasField("backlog")
         else None,
         last_error=types.DeliveryFailure(failure.message, failure.time_ms) if info.HasField("last_error") else None,
+        owner=info.owner if info.HasField("owner") else None,
         holder=info.holder if info.HasField("holder") else None,
         generation=info.generation,
         created_at_ms=info.created_at_ms,

@@ -168,6 +168,7 @@ def _decode_info(document: Any) -> SubscriptionInfo:
     webhook = document.get("webhook") or {}
     signing = webhook.get("signing", {})
     holder = document.get("holder")
+    owner = document.get("owner")
     return SubscriptionInfo(
         id=document["id"],
         type=document["type"],
@@ -191,6 +192,7 @@ def _decode_info(document: Any) -> SubscriptionInfo:
         pending=bool(document.get("pending")),
         backlog=_decode_backlog(document.get("backlog")),
         last_error=_decode_failure(document.get("last_error")),
+        owner=owner if isinstance(owner, str) else None,
         holder=holder if isinstance(holder, str) else None,
         generation=document.get("generation", 0),
         created_at_ms=_parse_time_ms(document.get("created_at")),

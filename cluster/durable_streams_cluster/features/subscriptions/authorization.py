@@ -7,7 +7,7 @@ itself if one node saw a change of the auth file later than another.
 
 from collections.abc import Collection
 from functools import lru_cache
-from itertools import chain
+from itertools import product
 
 import msgspec
 
@@ -99,9 +99,7 @@ class SubscriptionAuthorizer:
         """Require the scopes to see a subscription and claim its work."""
         if not await self.covers(caller.scopes, subscription, caller.name):
             # Do not name the scope: its path belongs to a subscription that the caller may not see.
-            raise forbidden(
-                "the token lacks read or subscribe on a linked stream, or create or append on the wake stream"
-            )
+            raise forbidden("the token lacks read or subscribe on a linked stream, or wake on the wake stream")
 
     async def check_may_modify(self, caller: Subscriber, subscription: IndexedSubscription) -> None:
         """Require the right to modify a subscription, whose creation may be incomplete."""
@@ -175,18 +173,22 @@ class SubscriptionAuthorizer:
         self, scopes: Scopes, spec: CanonicalSpec, paths: Collection[str], requester: str | None
     ) -> str | None:
         linked = [*(_scope_paths(Pattern(spec.pattern)) if spec.pattern is not None else ()), *paths]
-        # Once a stream is used as a wake stream, no subscription's pattern matches it any more. Require the create
-        # scope too, so that a principal with only the append scope cannot hide a stream from other subscribers.
-        writes: list[tuple[Operation, str]] = (
-            [("create", spec.wake_stream), ("append", spec.wake_stream)] if spec.wake_stream is not None else []
-        )
-        for operation, path in chain(
-            ((operation, path) for path in linked for operation in _LINKED_STREAM_OPERATIONS), writes
-        ):
+        for path, operation in product(linked, _LINKED_STREAM_OPERATIONS):
             await self._pacer.acquire(requester)
             if not scopes.allows(operation, path):
                 return f"{operation}:{encode_path(path) or WILDCARD}"
+        if spec.wake_stream is not None and not _may_wake(scopes, spec.wake_stream):
+            return f"wake:{encode_path(spec.wake_stream)}"
         return None
+
+
+def _may_wake(scopes: Scopes, path: str) -> bool:
+    """Return whether scopes allow the use of a stream as a wake stream.
+
+    A principal that may create the stream and append to it could write the events itself, so that implies ``wake``.
+    ``append`` alone does not: patterns never match a wake stream, so it could hide a stream from other subscribers.
+    """
+    return scopes.allows("wake", path) or (scopes.allows("create", path) and scopes.allows("append", path))
 
 
 def _scope_paths(pattern: Pattern) -> list[str]:

@@ -355,6 +355,7 @@ class LocalSubscriptions:
             generation=lease.generation,
             created_at_ms=definition.created_at_ms,
             signing_key_id=None,
+            owner=subscription.owner,
         )
 
     async def _get_status(self, subscription: IndexedSubscription) -> Literal["active", "failed", "suspended"]:

@@ -89,6 +89,7 @@ _SUMMARY = {
     "last_error": explain(nullable(record({"message": STRING, "time": TIME})), "Why a wake or a message is failing."),
     "generation": integer(),
     "holder": nullable(STRING),
+    "owner": explain(nullable(STRING), "The tenant or principal whose limits the subscription counts against."),
     "created_at": TIME,
     "description": nullable(STRING),
 }
@@ -145,7 +146,7 @@ SECTION = Section(
             request=f"PUT {_URL}/{{id}}",
             routes=["subscription.create"],
             summary="Create a subscription",
-            scopes=f"{_SCOPES}; `create` and `append` on the wake stream",
+            scopes=f"{_SCOPES}; `wake` on the wake stream",
             parameters=[_ID, streams.BODY_CODING],
             body=_json(_SPEC),
             is_body_required=True,

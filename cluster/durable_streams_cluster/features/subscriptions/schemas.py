@@ -208,6 +208,7 @@ def _summary(info: types.SubscriptionInfo) -> dict[str, Any]:
         "last_error": failure and {"message": failure.message, "time": format_sortable_time(failure.time_ms)},
         "generation": info.generation,
         "holder": info.holder,
+        "owner": info.owner,
         "created_at": format_sortable_time(info.created_at_ms),
         "description": info.description,
     }

@@ -178,6 +178,7 @@ def _encode_info(info: types.SubscriptionInfo) -> pb.SubscriptionInfo:
         suspended=info.status == "suspended",
         generation=info.generation,
         holder=info.holder,
+        owner=info.owner,
         streams=[
             pb.LinkedStream(
                 path=stream.path,
