@@ -47,7 +47,7 @@ class Workload:
 
 
 WORKLOADS = {
-    "lone-append": Workload(1, 200),
+    "lone-append": Workload(1, 600),
     "batched-append": Workload(BATCH_SIZE, 10),
     "delivered-append": Workload(BATCH_SIZE, 10, has_live_readers=True),
     "read-1kb": Workload(1, 2000, method="GET"),
