@@ -342,7 +342,13 @@ def _create_transport(
 
 
 def create_http_transport(
-    url: str, token: Token | None, headers: RequestHeaders | None, tls: Tls | None, *, unescaped: str = ""
+    url: str,
+    token: Token | None,
+    headers: RequestHeaders | None,
+    tls: Tls | None,
+    *,
+    unescaped: str = "",
+    follow_redirects: bool = False,
 ) -> Transport:
     """Create an ``HttpTransport``, or raise ``ValueError`` if httpx is not installed."""
     try:
@@ -351,4 +357,4 @@ def create_http_transport(
         if error.name != "httpx":
             raise
         raise ValueError(f"a URL needs httpx: pip install 'durable-streams-cluster[http]' ({error})") from error
-    return HttpTransport(url, token, headers, tls, unescaped=unescaped)
+    return HttpTransport(url, token, headers, tls, unescaped=unescaped, follow_redirects=follow_redirects)

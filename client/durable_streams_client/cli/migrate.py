@@ -74,7 +74,8 @@ def _open_source(options: argparse.Namespace) -> Session:
         token = options.source_token_file.read_text().strip()
         validate_token(token)
     tls = Tls(options.source_ca) if options.source_ca else None
-    return Session(create_http_transport(url, token, None, tls, unescaped=_UNESCAPED_CHARACTERS), options.timeout)
+    transport = create_http_transport(url, token, None, tls, unescaped=_UNESCAPED_CHARACTERS, follow_redirects=True)
+    return Session(transport, options.timeout)
 
 
 def _list_paths(options: argparse.Namespace) -> dict[str, str]:

@@ -5,8 +5,10 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -255,6 +257,26 @@ def test_prints_url_of_missing_stream(
     assert migration.run("missing:1") == 1
     url = reference.stream("missing")
     assert f"at {url}:1;" in capsys.readouterr().err
+
+
+def test_follows_redirects_of_source(migration: Migration, reference: Server, path: str) -> None:
+    class Follower(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(307)
+            self.send_header("location", f"{reference.url}{self.path}")
+            self.end_headers()
+
+        do_HEAD = do_GET  # noqa: N815
+
+    migration.source.stream(path).create(content_type=TEXT, body="data")
+    with ThreadingHTTPServer((LOOPBACK, 0), Follower) as follower:
+        threading.Thread(target=follower.serve_forever, args=(0.01,)).start()
+        source = f"http://{LOOPBACK}:{follower.server_port}/v1/stream"
+        try:
+            assert main.main(["migrate", source, path, *migration.arguments[2:]], {}) == 0
+        finally:
+            follower.shutdown()
+    assert migration.target.stream(path).read().data == b"data"
 
 
 def test_ignores_byte_order_mark_in_path_list(migration: Migration, path: str, tmp_path: Path) -> None:

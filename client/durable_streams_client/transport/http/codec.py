@@ -463,6 +463,8 @@ def decode_error(response: Response, method: str, path: str, request_headers: He
         code, message, field = str(body["code"]), str(body["message"]), str(body.get("field", ""))
     except (ValueError, LookupError, TypeError, RecursionError):
         message = f"the server responded {response.status} to {method} {path}{_quote_body(response)}"
+        if 300 <= response.status < 400 and "location" in response.headers:
+            message += f"; it redirects to {response.headers['location'].partition('?')[0]!r}"
     if response.status == 401 and code not in _ERRORS:  # A producer that lacks a scope also gets 401.
         return errors.AuthenticationError(message)
     known_code = code or _infer_code(response, method, dict(request_headers))

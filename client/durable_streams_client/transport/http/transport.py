@@ -68,6 +68,22 @@ def _create_client(ssl_context: ssl.SSLContext, max_connections: int | None) -> 
     )
 
 
+def _check_redirect(request: httpx.Request, response: httpx.Response) -> None:
+    """Raise an error if a redirect has removed something that the request needs."""
+    location = response.url.copy_with(query=None)  # The query may contain a signature.
+    is_token_removed = "authorization" in request.headers and "authorization" not in response.request.headers
+    if is_token_removed and response.status_code in (401, 403):
+        raise errors.AuthenticationError(
+            f"the server redirected to {location}, which responded {response.status_code}. The token is not sent to "
+            "another origin. Next step: if you trust that server, use its URL instead"
+        )
+    if "offset" in request.url.params and "offset" not in response.url.params:
+        # The response repeats the start of the stream.
+        raise DurableStreamError(
+            f"the server redirected to {location} without the offset. Next step: use that server's URL instead"
+        )
+
+
 class HttpTransport:
     """The HTTP implementation of ``Transport``.
 
@@ -86,6 +102,7 @@ class HttpTransport:
         params: Mapping[str, str] | None = None,
         *,
         unescaped: str = "",
+        follow_redirects: bool = False,
     ) -> None:
         """Configure the transport. Connections are opened on first use.
 
@@ -97,6 +114,8 @@ class HttpTransport:
             client: An httpx client to use instead of a new one.
             params: Extra query parameters for every request.
             unescaped: The characters of stream paths that are not percent-encoded in request URLs.
+            follow_redirects: Whether to follow redirects. The token is not sent to another origin. Use this only for
+                reads, because a redirect can turn a write into a GET.
 
         Raises:
             ValueError: The URL is invalid, or a header is malformed or reserved.
@@ -113,6 +132,8 @@ class HttpTransport:
             live_client = _create_client(ssl_context, None)
         else:
             self._client = lease_client = live_client = client
+        if follow_redirects:
+            self._client.follow_redirects = True
         bodies.restrict_codings(self._client)
         bodies.restrict_codings(live_client)
         self._lease_client = lease_client
@@ -377,15 +398,17 @@ class HttpTransport:
             raise errors.ClientClosedError("this client was closed") from None
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
             raise errors.UnavailableError(
-                with_advice(f"cannot connect to {self._base}: {self._describe(error)}")
+                with_advice(f"cannot connect to {self._name_peer(request, error)}: {self._describe(error)}")
             ) from None
         except httpx.RequestError as error:  # Includes a response that cannot be decompressed.
-            message = f"no response from {self._base}: {self._describe(error)}"
+            message = f"no response from {self._name_peer(request, error)}: {self._describe(error)}"
             if method not in WRITE_METHODS:
                 raise errors.UnavailableError(with_advice(message)) from None
             message += "; the request may or may not have taken effect"
             raise errors.OutcomeUnknownError(with_advice(message)) from None
         self._has_response, self._last_failure = True, ""
+        if response.history:
+            _check_redirect(request, response)
         self._check_deployment(response)
         result = codec.Response(response.status_code, response.headers, content)
         if response.status_code >= 300 and not codec.is_subscription_client_error(path, response.status_code):
@@ -417,6 +440,12 @@ class HttpTransport:
                 "recovered or replaced on purpose, create a new client",
                 "Stream-Deployment",
             )
+
+    def _name_peer(self, request: httpx.Request, error: httpx.RequestError) -> str:
+        """Return the URL of the server that a request failed to reach."""
+        if not self._client.follow_redirects or error.request.url == request.url:
+            return self._base
+        return f"{error.request.url.copy_with(query=None)} (redirected from {self._base})"
 
     def _describe(self, error: httpx.RequestError) -> str:
         """Return the cause of a failed attempt."""
