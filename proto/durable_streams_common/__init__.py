@@ -1,6 +1,8 @@
-"""Helpers that the server and the SDK share. They use only the standard library, and are not a public API.
+"""Helpers that the server and the SDK share. They are not a public API.
 
 - ``fsync``: a portable fsync, and atomic replacement of small files.
 - ``log_format``: the text and JSON log formatters.
 - ``parsing``: parsers for addresses, durations and sizes.
+- ``s3``: the settings of an S3-compatible store. It needs boto3; the other modules use only the standard library.
+- ``s3_advice``: the next step after a failed request to such a store.
 """

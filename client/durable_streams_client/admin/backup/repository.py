@@ -2,13 +2,14 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Protocol, Self
 from urllib.parse import urlsplit
 
 from durable_streams_client.errors import RepositoryError
 from durable_streams_common.fsync import fsync_directory, full_fsync
+from durable_streams_common.s3_advice import add_advice
 
 CHUNK_BYTES = 1024 * 1024
 MAX_READ_RETRIES = 3
@@ -94,7 +95,7 @@ def open_repository(location: str, environ: Mapping[str, str]) -> Repository:
 
     Args:
         location: A directory path, or ``s3://BUCKET[/PREFIX]``.
-        environ: The environment, from which ``AWS_REGION`` is read.
+        environ: The environment, from which the ``AWS_*`` settings are read.
 
     Raises:
         RepositoryError: The location is empty or has an unsupported scheme, or the S3 client cannot be created.
@@ -181,16 +182,19 @@ class S3Repository:
 
     def __init__(self, bucket: str, prefix: str, environ: Mapping[str, str]) -> None:
         try:
-            import boto3  # optional dependency
-            from boto3.s3.transfer import TransferConfig
+            from boto3.s3.transfer import TransferConfig  # optional dependency
             from botocore.exceptions import BotoCoreError, ClientError
+
+            from durable_streams_common.s3 import S3Settings
         except ModuleNotFoundError:
             raise RepositoryError("s3:// needs boto3. Next step: pip install 'durable-streams-cluster[s3]'") from None
         self._errors: tuple[type[Exception], ...] = (BotoCoreError, ClientError)
         self._transfer = TransferConfig(use_threads=False)
         self._bucket, self._prefix = bucket, f"{prefix}/" if prefix else ""
-        with self._translate_errors():
-            self._client: Any = boto3.client("s3", region_name=environ.get("AWS_REGION"))
+        try:
+            self._client: Any = S3Settings(bucket, environ).create_client()
+        except (ValueError, *self._errors) as error:
+            raise self._build_error(error) from error
 
     def list_names(self, folder: str) -> list[str]:
         """Return the sorted names of the objects under the key prefix ``folder``."""
@@ -204,7 +208,13 @@ class S3Repository:
 
         def open_at(position: int) -> IO[bytes]:
             range_args = {"Range": f"bytes={position}-"} if position else {}
-            response = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name, **range_args)
+            try:
+                response = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name, **range_args)
+            except self._errors as error:
+                # A policy that limits listings to a prefix can make the store deny the read of a missing object.
+                if _get_error_details(error).get("Code") == "AccessDenied" and not self._is_listed(name):
+                    raise FileNotFoundError(f"s3://{self._bucket}/{self._prefix}{name} does not exist") from error
+                raise
             content: IO[bytes] = response["Body"]
             return content
 
@@ -218,7 +228,8 @@ class S3Repository:
 
     def delete(self, name: str) -> None:
         """Delete an object, if it exists."""
-        with self._translate_errors():
+        # Unlike Amazon S3, Google Cloud Storage reports a missing object.
+        with suppress(FileNotFoundError), self._translate_errors():
             self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
 
     @contextmanager
@@ -226,7 +237,23 @@ class S3Repository:
         try:
             yield
         except self._errors as error:
-            if getattr(error, "response", {}).get("Error", {}).get("Code") == "NoSuchKey":
+            if _get_error_details(error).get("Code") == "NoSuchKey":
                 raise FileNotFoundError(str(error)) from error
-            hint = "Next step: check AWS_ENDPOINT_URL, AWS_REGION and the AWS credentials"
-            raise RepositoryError(f"s3://{self._bucket}/{self._prefix}: {error}. {hint}") from error
+            raise self._build_error(error) from error
+
+    def _is_listed(self, name: str) -> bool:
+        key = self._prefix + name
+        page = self._client.list_objects_v2(Bucket=self._bucket, Prefix=key, MaxKeys=1)
+        return any(entry["Key"] == key for entry in page.get("Contents", ()))
+
+    def _build_error(self, error: Exception) -> RepositoryError:
+        # Google Cloud Storage puts its explanation into Details. boto3 omits the reason for a failed connection.
+        reason = _get_error_details(error).get("Details") or getattr(error.__context__, "__cause__", None) or ""
+        cause = " ".join(f"{error} {reason}".split())
+        return RepositoryError(f"s3://{self._bucket}/{self._prefix}: {add_advice(cause)}")
+
+
+def _get_error_details(error: Exception) -> Mapping[str, str]:
+    """Return the fields of the store's error response, or nothing if there was no response."""
+    details: Mapping[str, str] = (getattr(error, "response", None) or {}).get("Error", {})
+    return details

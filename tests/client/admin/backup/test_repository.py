@@ -74,7 +74,7 @@ def test_failed_put_leaves_no_file(tmp_path: Path) -> None:
 def test_rejects_unusable_location(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(RepositoryError, match="neither a directory nor s3://"):
         open_repository("gs://bucket", {})
-    monkeypatch.setitem(sys.modules, "boto3", None)
+    monkeypatch.setitem(sys.modules, "boto3.s3.transfer", None)
     with pytest.raises(RepositoryError, match=r"durable-streams-cluster\[s3\]"):
         open_repository("s3://bucket", {})
     (tmp_path / "file").write_bytes(b"")

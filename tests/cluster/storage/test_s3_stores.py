@@ -1,0 +1,218 @@
+"""The cold tier's bucket and the backup repository work with the same stores, policies and settings."""
+
+import asyncio
+import io
+import os
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from durable_streams_client.admin.backup.repository import open_repository
+from durable_streams_client.errors import RepositoryError
+from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.storage.object_store import ObjectStoreBucket
+from tests.support.certificates import CertificateAuthority
+from tests.support.fake_s3 import PREFIX, URL, FakeS3, running_fake_s3
+
+pytestmark = pytest.mark.slow
+
+ERRORS = (RepositoryError, Unavailable, ConfigError)
+NAME, CONTENT = "files/a", b"content"
+
+
+class BucketClient:
+    def __init__(self) -> None:
+        self._bucket = ObjectStoreBucket(URL)
+
+    def put(self, name: str) -> None:
+        asyncio.run(self._bucket.put(name, CONTENT))
+
+    def get(self, name: str) -> bytes:
+        return asyncio.run(self._bucket.get(name, 0, len(CONTENT)))
+
+    def count_files(self) -> int:
+        return len(asyncio.run(self._bucket.list_paths("files")))
+
+    def delete(self, name: str) -> None:
+        asyncio.run(self._bucket.delete(name))
+
+
+class RepositoryClient:
+    def __init__(self) -> None:
+        self._repository = open_repository(URL, os.environ)
+
+    def put(self, name: str) -> None:
+        self._repository.put(name, io.BytesIO(CONTENT))
+
+    def get(self, name: str) -> bytes:
+        try:
+            with self._repository.open(name) as file:
+                return file.read()
+        except FileNotFoundError:
+            return b""
+
+    def count_files(self) -> int:
+        return len(self._repository.list_names("files"))
+
+    def delete(self, name: str) -> None:
+        self._repository.delete(name)
+
+
+OpenClient = type[BucketClient] | type[RepositoryClient]
+
+
+@pytest.fixture(params=[BucketClient, RepositoryClient])
+def open_client(request: pytest.FixtureRequest) -> OpenClient:
+    client_type: OpenClient = request.param
+    return client_type
+
+
+@pytest.fixture(autouse=True)
+def store(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeS3]:
+    for name in list(os.environ):
+        if name.upper().startswith("AWS_") or name.upper().endswith(("_PROXY", "_CA_BUNDLE")):
+            monkeypatch.delenv(name)
+    with running_fake_s3() as store:
+        monkeypatch.setenv("HOME", str(tmp_path))
+        monkeypatch.setenv("AWS_ENDPOINT_URL", store.endpoint)
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", store.key_id)
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+        monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        monkeypatch.setenv("AWS_MAX_ATTEMPTS", "2")
+        yield store
+
+
+def check_operations(client: BucketClient | RepositoryClient) -> None:
+    assert client.count_files() == 0
+    client.put(NAME)
+    assert client.get(NAME) == CONTENT
+    assert client.count_files() == 1
+    client.delete(NAME)
+    client.delete(NAME)
+    assert client.get(NAME) == b""
+
+
+def test_needs_no_bulk_deletion_checksums_or_access_outside_prefix(open_client: OpenClient) -> None:
+    check_operations(open_client())
+
+
+def test_distinguishes_missing_object_from_denied_read(open_client: OpenClient, store: FakeS3) -> None:
+    client = open_client()
+    store.denies_missing_keys = True
+    for name in ("files/a0", "files/a10", "files/a2"):
+        client.put(name)
+    assert client.get("files/a1") == b""
+    assert client.get("files/a3") == b""
+    store.denies_reads = True
+    with pytest.raises(ERRORS, match="AccessDenied"):
+        client.get("files/a2")
+
+
+def test_missing_bucket_is_not_a_missing_object(open_client: OpenClient, store: FakeS3) -> None:
+    client = open_client()
+    store.failure = 404, "<Code>NoSuchBucket</Code>"
+    for operation in (client.get, client.delete):
+        with pytest.raises(ERRORS, match=r"NoSuchBucket.*Next step: create the bucket"):
+            operation(NAME)
+
+
+@pytest.mark.nightly(part="bucket")
+@pytest.mark.parametrize("redirects", [False, True])
+def test_finds_region_of_bucket(open_client: OpenClient, store: FakeS3, redirects: bool) -> None:
+    store.region = "eu-central-1"
+    store.redirects_to_region = redirects
+    check_operations(open_client())
+
+
+@pytest.mark.nightly(part="bucket")
+def test_reads_profile(open_client: OpenClient, store: FakeS3, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    store.key_id = "profile-key-id"
+    (tmp_path / ".aws").mkdir()
+    (tmp_path / ".aws" / "config").write_text(
+        f"[profile p]\nendpoint_url={store.endpoint}\naws_access_key_id={store.key_id}\naws_secret_access_key=secret\n"
+    )
+    for name in ("AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("AWS_PROFILE", "p")
+    check_operations(open_client())
+
+
+@pytest.mark.nightly(part="bucket")
+@pytest.mark.parametrize(
+    ("host", "setting"), [("oss-eu-central-1.aliyuncs.com", "false"), ("store.test", "true")], ids=["known", "setting"]
+)
+def test_uses_virtual_hosted_style(
+    open_client: OpenClient, store: FakeS3, monkeypatch: pytest.MonkeyPatch, host: str, setting: str
+) -> None:
+    store.is_virtual_hosted = True
+    monkeypatch.setenv("http_proxy", store.endpoint)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{host}")
+    monkeypatch.setenv("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", setting)
+    check_operations(open_client())
+
+
+def test_requests_required_encryption(open_client: OpenClient, store: FakeS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.required_headers["x-amz-server-side-encryption"] = "AES256"
+    with pytest.raises(ERRORS, match=r"AccessDenied.*AWS_SERVER_SIDE_ENCRYPTION"):
+        open_client().put(NAME)
+    monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "AES256")
+    check_operations(open_client())
+
+
+@pytest.mark.nightly(part="bucket")
+def test_multipart_upload_requests_kms_key(store: FakeS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.required_headers["x-amz-server-side-encryption"] = "aws:kms"
+    store.required_headers["x-amz-server-side-encryption-aws-kms-key-id"] = "key-1"
+    monkeypatch.setenv("AWS_SSE_KMS_KEY_ID", "key-1")
+    check_operations(BucketClient())
+    content = bytes(9 << 20)
+    open_repository(URL, os.environ).put(NAME, io.BytesIO(content))
+    assert store.objects == {PREFIX + NAME: content}
+
+
+@pytest.mark.parametrize("variable", ["AWS_CA_BUNDLE", "SSL_CERT_FILE"])
+def test_trusts_private_ca(
+    open_client: OpenClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variable: str
+) -> None:
+    CertificateAuthority(tmp_path).files("store")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "store.crt", tmp_path / "store.key")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    with running_fake_s3(context) as store:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", store.endpoint)
+        with pytest.raises(ERRORS, match=r"(?i)certificate.*Next step: set AWS_CA_BUNDLE"):
+            open_client().count_files()
+        monkeypatch.setenv(variable, str(tmp_path / "ca.crt"))
+        assert open_client().count_files() == 0
+
+
+def test_error_has_explanation_of_store_but_not_request(open_client: OpenClient, store: FakeS3) -> None:
+    explanation = "<Message>It&apos;s closed.</Message><Details>Billing is disabled.</Details>"
+    store.failure = 403, f"<Code>AccountProblem</Code>{explanation}<CanonicalRequest>session-token</CanonicalRequest>"
+    client = open_client()
+    for operation in (client.put, client.get, client.delete, lambda _: client.count_files()):
+        with pytest.raises(ERRORS, match=r"AccountProblem.*It's closed.*Billing is disabled\. Next step") as failure:
+            operation(NAME)
+        assert "session-token" not in str(failure.value)
+
+
+@pytest.mark.nightly(part="bucket")
+@pytest.mark.parametrize(
+    ("variable", "value", "cause"),
+    [
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:1", "Connection refused"),
+        ("AWS_ENDPOINT_URL", "store.test", "endpoint.* store.test"),
+        ("AWS_CA_BUNDLE", "/missing.pem", "cannot load CA certificates from /missing.pem"),
+        ("AWS_PROFILE", "missing", r"profile \(missing\) could not be found"),
+        ("AWS_ACCESS_KEY_ID", "", "Unable to locate credentials"),
+    ],
+)
+def test_error_names_unusable_setting(
+    open_client: OpenClient, monkeypatch: pytest.MonkeyPatch, variable: str, value: str, cause: str
+) -> None:
+    monkeypatch.setenv(variable, value)
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    with pytest.raises(ERRORS, match=f"{cause}.*Next step: "):
+        open_client().count_files()
