@@ -1,6 +1,7 @@
 """Backup of a three-node cluster to S3 under load, and a restore that keeps all previously acknowledged writes."""
 
 import itertools
+import os
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,11 +11,13 @@ import durable_streams as official
 import httpx
 import pytest
 
+from durable_streams_client.admin.backup import pruning
 from durable_streams_client.admin.backup.repository import open_repository
 from durable_streams_client.cli import main
 from durable_streams_client.errors import RepositoryError
 from durable_streams_client.sync import Client
 from tests.client.admin.backup import contract
+from tests.client.admin.backup.fakes import NOW, FakeCheckpoint, back_up, verify
 from tests.e2e.three_nodes import start_servers, three_node_cluster
 from tests.support.server_process import LOOPBACK, Server, free_ports
 
@@ -49,6 +52,22 @@ def bucket() -> Iterator[str]:
             yield REPOSITORY_URL
         finally:
             server.stop()
+
+
+@pytest.mark.usefixtures("bucket")
+def test_prune_deletes_old_versions_and_unfinished_uploads() -> None:
+    client = boto3.client("s3", region_name="eu-central-1")
+    client.create_bucket(Bucket="versioned", CreateBucketConfiguration={"LocationConstraint": "eu-central-1"})
+    client.put_bucket_versioning(Bucket="versioned", VersioningConfiguration={"Status": "Enabled"})
+    repository = open_repository("s3://versioned/streams", os.environ)
+    old = back_up(FakeCheckpoint(CURRENT=b"secret"), repository)
+    new = back_up(FakeCheckpoint(CURRENT=b"public"), repository)
+    client.create_multipart_upload(Bucket="versioned", Key=f"streams/files/{'0' * 64}")
+    assert pruning.prune(repository, 1, new, NOW) == pruning.PruneResult([old.id])
+    versions = client.list_object_versions(Bucket="versioned", Prefix="streams/files/")["Versions"]
+    assert [version["Key"] for version in versions] == [f"streams/files/{new.files[0].sha256}"]
+    assert not client.list_multipart_uploads(Bucket="versioned").get("Uploads")
+    assert verify(repository) == []
 
 
 def test_s3_repository_satisfies_contract(bucket: str) -> None:

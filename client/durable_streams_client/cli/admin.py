@@ -129,7 +129,7 @@ def configure(parser: CommandParser) -> None:
     transfer = add_change("transfer", "transfer leadership", _TRANSFER)
     transfer.add_argument("node", metavar="NODE", nargs="?", help="a voter (default: the most up-to-date one)")
     transfer.add_argument("--from", dest="source", metavar="NODE", help="change only the shards that this node leads")
-    _configure_backup(parser.add_command("backup", "create, list and verify backups"))
+    _configure_backup(parser.add_command("backup", "create, list, verify and delete backups"))
 
 
 def _configure_backup(parser: CommandParser) -> None:
@@ -151,10 +151,16 @@ def _configure_backup(parser: CommandParser) -> None:
     create.add_argument(
         "--final", action="store_true", help="seal the deployment, so that it accepts no write after this backup"
     )
+    create.add_argument(
+        "--no-verify", action="store_true", help="do not read the stored files that this backup reuses, or repair them"
+    )
     _add_options(create)
     common.add_output_option(add_action("list", "list the backups", "List the backups."))
     verify = add_action("verify", "verify the checksums of backups", backup.VERIFY)
     verify.add_argument("backup", metavar="BACKUP", nargs="?", help="the ID of one backup (default: all)")
+    delete = add_action("delete", "delete backups", backup.DELETE)
+    delete.add_argument("backups", metavar="BACKUP", nargs="*", help="the ID of a backup")
+    common.add_output_option(delete)
     for child in (create, verify):
         child.add_argument(
             "--rate",
@@ -194,6 +200,8 @@ def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Ma
         common.resolve_connection(parser, options, environ)
     try:
         sys.stdout.write(asyncio.run(action(options)))
+    except backup.LeftoversError as error:
+        return common.report_error(str(error), backup.EXIT_LEFTOVERS)
     except AdminError as error:
         return common.report_error(str(error), common.EXIT_FAILED)
     except OSError as error:

@@ -76,6 +76,11 @@ def is_read_only(response: StatusResponse) -> bool:
     return any(_write_mode(group) in _READ_ONLY_MODES for group in _groups(response))
 
 
+def list_write_modes(response: StatusResponse) -> set[str]:
+    """Return the write modes of the shards. The mode of a shard that has not responded is an empty string."""
+    return {_write_mode(group) or "" for group in _groups(response)}
+
+
 def describe_write_modes(modes: Sequence[str]) -> str:
     """Return a line with the common write mode of the shards, or with the mode of each if they differ."""
     if len(set(modes)) == 1:

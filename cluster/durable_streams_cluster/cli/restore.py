@@ -13,7 +13,7 @@ from pathlib import Path
 from random import SystemRandom
 
 from durable_streams_client.admin.backup import operations
-from durable_streams_client.admin.backup.manifest import Manifest
+from durable_streams_client.admin.backup.manifest import Manifest, parse_sequence
 from durable_streams_client.admin.backup.repository import Repository, open_repository
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.admin_output import is_sealed
@@ -29,6 +29,7 @@ from durable_streams_cluster.config.node import parse_bucket, parse_node
 from durable_streams_cluster.server.environment import open_bucket
 from durable_streams_cluster.server.features import SPLIT_HOOKS
 from durable_streams_cluster.storage.identity import StoredIdentity
+from durable_streams_cluster.streams.generations import MAX_LOST_GENERATIONS
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.metrics import Metrics
@@ -85,9 +86,7 @@ def configure(parser: CommandParser) -> None:
     parser.define(reports_config_errors(partial(_run, _restore)), _RESTORE, _RESTORE_EPILOG)
     parser.add_argument("repository", metavar="REPOSITORY", help="the backup repository")
     parser.add_argument("directory", metavar="DIR", help="an empty or new directory")
-    parser.add_argument(
-        "--backup", metavar="BACKUP", help="backup ID (default: the newest, if all are from one cluster)"
-    )
+    parser.add_argument("--backup", metavar="BACKUP", help="backup ID (default: the newest)")
     parser.add_argument("--node", metavar="NAME", type=parse_node, help="the node's name (default: as in the backup)")
     parser.add_argument("--shards", metavar="N", type=int, help="fail unless the backup has N shards")
     parser.add_argument("--split-into", metavar="N", type=int, help="create N shards, a multiple of the backup's count")
@@ -232,27 +231,44 @@ def _warn(message: str) -> None:
 
 
 def _select_backup(repository: Repository, backup_id: str | None) -> Manifest:
+    """Return the named backup, or else the newest. Raise RepositoryError if that is unreadable or may be unwanted."""
     if backup_id is not None:
         return operations.read_manifest(repository, backup_id)
     backups, corrupt = operations.list_backups(repository)
-    sys.stderr.write("".join(f"durable-streams: {logs.escape(problem)}\n" for problem in corrupt))
+    for problem in corrupt.values():
+        _warn(logs.escape(problem))
     if not backups:
         raise RepositoryError("no backups found. Next step: check the repository with admin backup list")
-    clusters = {backup.cluster for backup in backups}
-    newest = [
-        operations.sort_by_age(backup for backup in backups if backup.cluster == cluster)[-1] for cluster in clusters
-    ]
-    if len(newest) > 1:
-        # Do not default to the newest backup. After a total loss, an empty cluster may have bootstrapped itself and
-        # been backed up since.
+    newest = backups[-1]
+    if any(parse_sequence(corrupt_id) >= parse_sequence(newest.id) for corrupt_id in corrupt):
+        raise RepositoryError(
+            "the manifest of the newest backup is corrupt. Next step: to restore an older backup and lose the writes "
+            f"since {newest.taken_at}, pass --backup {newest.id}"
+        )
+    newest_by_cluster = {backup.cluster: backup for backup in backups}
+    if len(newest_by_cluster) > 1:
         choices = "; ".join(
             f"--backup {backup.id} (cluster {backup.cluster}, {backup.size} bytes)"
-            for backup in sorted(newest, key=lambda backup: backup.id)
+            for backup in operations.sort_by_age(newest_by_cluster.values())
         )
-        raise RepositoryError(
-            f"the repository has backups of several clusters. Next step: choose one. The newest are: {choices}"
-        )
-    return newest[0]
+        if not _is_successor(newest, backups):
+            raise RepositoryError(
+                f"the repository has backups of several clusters. Next step: choose one. The newest are: {choices}"
+            )
+        _warn(f"the repository has backups of several clusters; restoring the last of these: {choices}")
+    return newest
+
+
+def _is_successor(newest: Manifest, backups: Sequence[Manifest]) -> bool:
+    """Return whether the cluster of the newest backup appears to have replaced all others in the repository.
+
+    It must come from a restore, a split or a recovery, all of which skip generations. After a total loss, an empty
+    cluster may have bootstrapped itself and been backed up. No other cluster may have been backed up since it began.
+    """
+    if all(shard.generation_floor < MAX_LOST_GENERATIONS for shard in newest.shards):
+        return False
+    clusters = [backup.cluster for backup in backups]
+    return set(clusters[clusters.index(newest.cluster) :]) == {newest.cluster}
 
 
 def _verify(options: argparse.Namespace) -> int:

@@ -1,7 +1,99 @@
-"""The output of ``admin backup``."""
+"""The output and the exit codes of ``admin backup``."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
 
 from durable_streams_client.admin.backup.manifest import Manifest, ShardBackup
+from durable_streams_client.admin.backup.repository import FileRepository
+from durable_streams_client.cli import backup
+from durable_streams_client.cli import main as cli
 from durable_streams_client.cli.backup import _format_table
+from durable_streams_client.errors import AdminError
+from tests.client.admin.backup.fakes import FakeCheckpoint, back_up
+
+
+class FakeAdmin:
+    """A deployment whose checkpoints raise ``failure`` while it is sealed."""
+
+    def __init__(self) -> None:
+        self.mode = "writable"
+        self.failure: BaseException = AdminError("an object is missing")
+
+    async def status(self) -> str:
+        return self.mode
+
+    async def set_write_mode(self, mode: str, *, unseal: bool = False) -> None:
+        if unseal or self.mode != "sealed":
+            self.mode = mode
+
+    @contextlib.asynccontextmanager
+    async def checkpoints(self) -> AsyncIterator[tuple[str, list[FakeCheckpoint]]]:
+        if self.mode == "sealed":
+            raise self.failure
+        yield "c", [FakeCheckpoint(CURRENT=b"new")]
+
+
+@pytest.fixture
+def admin(monkeypatch: pytest.MonkeyPatch) -> FakeAdmin:
+    fake = FakeAdmin()
+    monkeypatch.setattr(backup, "Admin", lambda *_: fake)
+    monkeypatch.setattr(backup, "is_read_only", lambda mode: mode != "writable")
+    monkeypatch.setattr(backup, "list_write_modes", lambda mode: {mode})
+    monkeypatch.setattr("os.setpriority", lambda *_: None)  # It would permanently lower this process's priority.
+    return fake
+
+
+def run(*arguments: object) -> int:
+    return cli.main(["admin", "backup", *map(str, arguments)], {})
+
+
+@pytest.mark.usefixtures("admin")
+def test_keep_exits_with_5_until_the_backups_of_another_deployment_are_deleted(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old = back_up(FakeCheckpoint(cluster="c-old", CURRENT=b"old"), FileRepository(tmp_path))
+    assert run("create", tmp_path, "--keep", 1) == 5
+    assert old.id in capsys.readouterr().err
+    assert run("delete", tmp_path, old.id) == 0
+    assert capsys.readouterr().out == f"deleted: {old.id}\n"
+    assert run("create", tmp_path, "--keep", 1) == 0
+
+
+@pytest.mark.usefixtures("admin")
+def test_delete_rejects_unknown_backup_or_repository(tmp_path: Path) -> None:
+    assert run("delete", tmp_path, "typo") == 1
+    assert run("delete", tmp_path / "typo") == 1
+    assert not (tmp_path / "typo").exists()
+
+
+@pytest.mark.parametrize("mode", ["writable", "read-only", "sealed"])
+def test_refused_final_backup_leaves_the_write_mode_unchanged(tmp_path: Path, admin: FakeAdmin, mode: str) -> None:
+    admin.mode = mode
+    assert run("create", tmp_path, "--final") == 1
+    assert admin.mode == mode
+
+
+def test_interrupted_final_backup_undoes_its_seal(tmp_path: Path, admin: FakeAdmin) -> None:
+    admin.failure = asyncio.CancelledError()
+    with pytest.raises(asyncio.CancelledError):
+        run("create", tmp_path, "--final")
+    assert admin.mode == "writable"
+
+
+def test_failed_final_backup_keeps_the_seal_if_another_backup_may_be_final(
+    tmp_path: Path, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def seal_and_back_up(mode: str, *, unseal: bool = False) -> None:
+        admin.mode = mode
+        await asyncio.to_thread(back_up, FakeCheckpoint(), FileRepository(tmp_path))
+
+    monkeypatch.setattr(admin, "set_write_mode", seal_and_back_up)
+    assert run("create", tmp_path, "--final") == 1
+    assert admin.mode == "sealed"
 
 
 def test_list_names_the_node_of_each_shard() -> None:

@@ -247,9 +247,8 @@ def test_rejects_corrupt_or_missing_file(backups: FileRepository, tmp_path: Path
 
 
 def test_rejects_backup_from_newer_build(backups: FileRepository, tmp_path: Path) -> None:
-    document = json.loads(operations.list_backups(backups).backups[-1].to_json())
-    document["shards"][0] |= {"feature_level": 1000, "version": "9.0"}
-    backup = operations.parse_manifest(json.dumps(document).encode())
+    backup = operations.list_backups(backups).backups[-1]
+    backup = replace(backup, shards=(replace(backup.shards[0], feature_level=1000, version="9.0"),))
     with pytest.raises(NewerBuildRequired, match=r"by version 9\.0 and needs feature level 1000"):
         restore_backup(backups, tmp_path / "data", backup)
 
@@ -267,7 +266,7 @@ def test_requires_backup_id_if_repository_has_several_clusters(
     location = tmp_path / "kept"
     shutil.copytree(backups._path, location)
     newest = operations.list_backups(backups).backups[-1]
-    empty = replace(newest, id="99990101T000000Z-1", cluster="c-empty", shards=(replace(newest.shards[0], files=()),))
+    empty = replace(newest, id="99990101T000000Z-9", cluster="c-empty", shards=(replace(newest.shards[0], files=()),))
     FileRepository(location).put(f"backups/{empty.id}.json", io.BytesIO(empty.to_json()))
     assert main.main(["admin", "restore", str(location), str(tmp_path / "data")]) == 1
     stderr = capsys.readouterr().err

@@ -59,7 +59,7 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
         assert admin("read-only", "off", "--unseal", *target) == 0
         assert back_up(node, repository) == 0
         assert admin("backup", "create", repository, "--final", *target) == 0
-    ordinary, outdated, *_ = operations.sort_by_age(operations.list_backups(FileRepository(repository)).backups)
+    ordinary, outdated, *_ = operations.list_backups(FileRepository(repository)).backups
     return Backups(repository, bucket, ordinary.id, outdated.id)
 
 

@@ -17,9 +17,10 @@ import pytest
 
 from durable_streams_client import Client
 from durable_streams_client.admin.backup import operations
-from durable_streams_client.admin.backup.operations import create_backup, list_backups, sort_by_age, verify_backups
+from durable_streams_client.admin.backup.manifest import Manifest
+from durable_streams_client.admin.backup.operations import create_backup, list_backups, verify_backups
 from durable_streams_client.admin.backup.repository import FileRepository
-from durable_streams_client.admin.client import Admin
+from durable_streams_client.admin.client import Admin, Checkpoints
 from durable_streams_client.cli import main as cli
 from durable_streams_client.cli.backup import DEFAULT_RATE
 from durable_streams_client.errors import AdminError, RepositoryError
@@ -86,17 +87,21 @@ async def running_gateway(
         yield str(ready[-1].grpc), gateway._topology
 
 
+async def back_up(source: Checkpoints, repository: FileRepository) -> Manifest:
+    return await create_backup(lambda: contextlib.nullcontext(source), repository, datetime.now(UTC), lambda *_: None)
+
+
 @pytest.mark.parametrize("shard_count", [1, 2])
 async def test_backs_up_every_shard(tmp_path: Path, shard_count: int) -> None:
     repository = FileRepository(tmp_path / "repository")
     async with running_gateway(tmp_path, shard_count) as (gateway, topology):
         async with Admin([gateway], TIMEOUT_S, ADMIN_TOKEN).checkpoints() as source:
-            backup = await create_backup(source.cluster, source.shards, repository, datetime.now(UTC), lambda *_: None)
+            backup = await back_up(source, repository)
         clusters = [checkpoint.manifest.cluster for checkpoint in source.shards]
         assert len(set(clusters)) == shard_count
         assert backup.cluster == clusters[0] == topology.deployment
     assert backup.size
-    assert not verify_backups([backup], repository, lambda *_: None)
+    assert not await verify_backups([backup], repository, lambda *_: None)
 
 
 @pytest.mark.nightly(part="sharding")
@@ -114,7 +119,7 @@ async def test_restores_objects_of_each_shard_under_its_own_prefix(tmp_path: Pat
         while True:  # Repeat the backup until both shards have offloaded their stream.
             async with Admin([gateway], TIMEOUT_S, ADMIN_TOKEN).checkpoints() as source:
                 if all(shard.manifest.files[0].path.startswith("objects/") for shard in source.shards):
-                    await create_backup(source.cluster, source.shards, repository, datetime.now(UTC), lambda *_: None)
+                    await back_up(source, repository)
                     break
     shutil.rmtree(bucket)
     bucket.mkdir()
@@ -175,7 +180,7 @@ async def test_final_backup_seals_until_unsealed(
     repository = tmp_path / "repository"
     async with running_gateway(tmp_path, shard_count) as (gateway, _):
         assert await run_admin(gateway, "backup", "create", str(repository), "--final") == 0
-        preliminary, final = sort_by_age(list_backups(FileRepository(repository)).backups)
+        preliminary, final = list_backups(FileRepository(repository)).backups
         assert (preliminary.is_final, final.is_final) == (False, True)
         assert f"--backup {final.id} --split-into N" in capsys.readouterr().out
         assert await run_admin(gateway, "read-only", "on", "-o", "json") == 0
@@ -195,20 +200,22 @@ async def test_final_backup_can_be_repeated_after_failure(
 ) -> None:
     rates = []
 
-    async def fail_second_backup(*arguments: Any) -> Any:
-        rates.append(arguments[-1])
+    async def fail_second_backup(*arguments: Any, **options: Any) -> Any:
+        rates.append(options["rate"])
         if len(rates) == 2:
             raise RepositoryError("the disk is full")
-        return await create_backup(*arguments)
+        return await create_backup(*arguments, **options)
 
     monkeypatch.setattr(operations, "create_backup", fail_second_backup)
     command = ("backup", "create", str(tmp_path / "repository"), "--final", "-o", "json")
     async with running_gateway(tmp_path, 2) as (gateway, _):
         assert await run_admin(gateway, *command) == 1
-        assert "the disk is full. The deployment is sealed and read-only. To continue" in capsys.readouterr().err
+        assert "the disk is full. The deployment is writable again. To continue" in capsys.readouterr().err
+        assert await run_admin(gateway, "status") == 0
+        capsys.readouterr()
         assert await run_admin(gateway, *command) == 0
     assert json.loads(capsys.readouterr().out)["backups"][0]["final"]
-    assert rates == [DEFAULT_RATE, None, None]
+    assert rates == [DEFAULT_RATE, None, DEFAULT_RATE, None]
 
 
 async def test_final_backup_fails_if_unsealed_meanwhile(

@@ -1,5 +1,6 @@
 """The backup manifest and its JSON encoding. The field names are the keys of the stored JSON."""
 
+import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping
@@ -44,6 +45,8 @@ class ShardBackup:
     """Whether the shard was sealed when the checkpoint was taken."""
     origin: str = ""
     """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
+    restored_from: str = ""
+    """The ID of the backup from which the deployment was restored or split. Empty if there is none."""
 
     @property
     def size(self) -> int:
@@ -56,7 +59,7 @@ class Manifest:
     """The description of one backup: its origin and its files."""
 
     id: str
-    """The backup ID. It begins with the start time, so IDs sort chronologically."""
+    """The backup ID, ``TIME-SEQUENCE-RANDOM``. See :func:`parse_sequence`."""
     taken_at: str
     """The start time in RFC 3339 format. The backup contains every write acknowledged before it."""
     cluster: str
@@ -91,8 +94,25 @@ class Manifest:
         return sum(file.size for file in self.files)
 
     def to_json(self) -> bytes:
-        """Return the manifest in its stored form."""
-        return json.dumps(asdict(self), indent=1).encode() + b"\n"
+        """Return the manifest in its stored form, which includes a checksum."""
+        document = asdict(self)
+        document["checksum"] = _compute_checksum(document)
+        return json.dumps(document, indent=1).encode() + b"\n"
+
+
+def parse_sequence(backup_id: str) -> int:
+    """Return the sequence number in a backup ID, or 0 if it has none.
+
+    A backup has a higher number than all that were in the repository when it started. Neither clocks nor log positions
+    can order backups, because a disk rollback lowers the log position. The number is part of the ID so that it is known
+    even if the manifest is corrupt.
+    """
+    match = re.match(r"[^-]*-([0-9]+)", backup_id)
+    return int(match[1]) if match else 0
+
+
+def _compute_checksum(document: Mapping[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(document, sort_keys=True).encode()).hexdigest()
 
 
 def parse_manifest(data: bytes) -> Manifest:
@@ -107,6 +127,9 @@ def parse_manifest(data: bytes) -> Manifest:
             raise ValueError(
                 f"unsupported manifest format {document['format']!r}; this build reads format {FORMAT_VERSION}"
             )
+        checksum = document.pop("checksum")
+        if checksum != _compute_checksum(document):
+            raise ValueError("checksum mismatch")
         shards = tuple(map(_parse_shard, document.pop("shards")))
         manifest = Manifest(**document, shards=shards)
         if not shards:

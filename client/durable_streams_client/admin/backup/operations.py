@@ -1,41 +1,35 @@
-"""Creation, listing, verification and pruning of backups.
-
-Concurrent operations on one repository coordinate through marker files in ``running/``: see :func:`prune`.
-"""
+"""Creation, listing and verification of backups."""
 
 import asyncio
 import contextlib
 import hashlib
 import io
 import secrets
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import partial
 from tempfile import SpooledTemporaryFile
 from typing import IO, NamedTuple, Protocol
 
+from durable_streams_client.admin.backup import markers
 from durable_streams_client.admin.backup.manifest import (
     Manifest,
     ShardBackup,
     StoredFile,
     index_immutable_files,
     parse_manifest,
+    parse_sequence,
 )
 from durable_streams_client.admin.backup.repository import CHUNK_BYTES, ObjectReader, Repository
 from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
-BACKUPS, FILES, RUNNING, PRUNE, RESTORE = "backups", "files", "running", "prune", "restore"
+BACKUPS, FILES = "backups", "files"
 SPOOL_BYTES = 32 * 1024 * 1024
 """The memory that buffers incoming files, shared among the shards. A larger file is spooled to a temporary file."""
-MARKER_TTL = timedelta(days=1)
-"""The age at which a backup or restore marker is considered abandoned."""
-MARKER_RENEWAL_INTERVAL_S = MARKER_TTL.total_seconds() / 4
-PRUNE_MARKER_TTL = timedelta(hours=1)
-"""The age at which a prune marker is considered abandoned."""
 PRUNE_POLL_INTERVAL_S = 5.0
 """The interval between checks for the end of a running prune."""
-_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
 _sleep = asyncio.sleep
 ProgressCallback = Callable[[int, int], None]
@@ -50,6 +44,10 @@ class CheckpointSource(Protocol):
     def read_files(self, file_indexes: Sequence[int]) -> AsyncIterator[bytes]:
         """Yield the contents of the given files in chunks, in order. Call this at most once."""
         ...
+
+
+OpenCheckpoints = Callable[[], contextlib.AbstractAsyncContextManager[tuple[str, Sequence[CheckpointSource]]]]
+"""``Admin.checkpoints``. Its context is the cluster or deployment ID, and the checkpoint of each shard in order."""
 
 
 class RateLimiter:
@@ -69,11 +67,16 @@ class RateLimiter:
 
 
 class BackupListing(NamedTuple):
-    """The contents of a repository: its backups in ID order (oldest first), and its corrupt manifests."""
+    """The contents of a repository: its backups, oldest first, and its corrupt manifests."""
 
     backups: list[Manifest]
-    corrupt: list[str]
-    """An error message for each manifest that cannot be parsed."""
+    corrupt: dict[str, str]
+    """An error message for each manifest that cannot be parsed, by backup ID."""
+
+
+def list_backup_ids(repository: Repository) -> list[str]:
+    """List the IDs of all backups, including those whose manifests are corrupt."""
+    return [name.removesuffix(".json") for name in repository.list_names(BACKUPS) if name.endswith(".json")]
 
 
 def list_backups(repository: Repository) -> BackupListing:
@@ -82,18 +85,24 @@ def list_backups(repository: Repository) -> BackupListing:
     Raises:
         RepositoryError: The repository cannot be read.
     """
-    listing = BackupListing([], [])
-    for name in repository.list_names(BACKUPS):
+    backups = []
+    corrupt = {}
+    for backup_id in list_backup_ids(repository):
         try:
-            with repository.open(f"{BACKUPS}/{name}") as file:
-                text = file.read()
+            backups.append(_load_manifest(repository, backup_id))
         except FileNotFoundError:
             continue  # The backup was pruned after the listing.
-        try:
-            listing.backups.append(parse_manifest(text))
         except ValueError as error:
-            listing.corrupt.append(f"{BACKUPS}/{name} is corrupt: {error}")
-    return listing
+            corrupt[backup_id] = f"{BACKUPS}/{backup_id}.json is corrupt: {error}"
+    return BackupListing(sort_by_age(backups), corrupt)
+
+
+def _load_manifest(repository: Repository, backup_id: str) -> Manifest:
+    with repository.open(f"{BACKUPS}/{backup_id}.json") as file:
+        manifest = parse_manifest(file.read())
+    if manifest.id != backup_id:
+        raise ValueError(f"it is the manifest of backup {manifest.id}")
+    return manifest
 
 
 def read_manifest(repository: Repository, backup_id: str) -> Manifest:
@@ -103,79 +112,38 @@ def read_manifest(repository: Repository, backup_id: str) -> Manifest:
         RepositoryError: The backup does not exist, or its manifest is corrupt or cannot be read.
     """
     try:
-        with repository.open(f"{BACKUPS}/{backup_id}.json") as file:
-            return parse_manifest(file.read())
+        return _load_manifest(repository, backup_id)
     except FileNotFoundError:
         raise RepositoryError(
             f"backup {backup_id} not found. Next step: list the backups with admin backup list"
         ) from None
     except ValueError as error:
-        raise RepositoryError(f"the manifest of backup {backup_id} is corrupt: {error}") from None
-
-
-@contextlib.asynccontextmanager
-async def backup_marker(
-    repository: Repository, started_at: datetime, on_wait: Callable[[], None] | None = None
-) -> AsyncIterator[None]:
-    """Mark a backup as running, and wait for any running prune, which could delete files that the backup reuses.
-
-    Enter this context before requesting the checkpoint, because a node keeps an unread checkpoint only briefly.
-
-    Args:
-        repository: The repository.
-        started_at: The start time of the backup, in UTC.
-        on_wait: Called once if the backup has to wait for a prune.
-
-    Raises:
-        RepositoryError: The repository cannot be read or written.
-    """
-    markers = [f"{RUNNING}/{_marker_name(started_at, BACKUPS)}"]
-    await asyncio.to_thread(repository.put, markers[0], io.BytesIO(b""))
-    renewer = asyncio.ensure_future(_renew_marker(repository, markers))
-    try:
-        while _has_live_marker(
-            await asyncio.to_thread(repository.list_names, RUNNING), PRUNE, datetime.now(UTC), PRUNE_MARKER_TTL
-        ):
-            if on_wait is not None:
-                on_wait()
-                on_wait = None
-            await _sleep(PRUNE_POLL_INTERVAL_S)
-        yield
-    finally:
-        renewer.cancel()
-        await asyncio.wait({renewer})
-        for marker in markers:
-            await asyncio.to_thread(repository.delete, marker)
-
-
-async def _renew_marker(repository: Repository, markers: list[str]) -> None:
-    """Write a fresh marker periodically, because a large backup can take days. A failed write is retried next time."""
-    while True:
-        await asyncio.sleep(MARKER_RENEWAL_INTERVAL_S)
-        with contextlib.suppress(RepositoryError):
-            markers.append(f"{RUNNING}/{_marker_name(datetime.now(UTC), BACKUPS)}")
-            await asyncio.to_thread(repository.put, markers[-1], io.BytesIO(b""))
+        raise RepositoryError(
+            f"the manifest of backup {backup_id} is corrupt: {error}. Next step: choose another backup from admin "
+            "backup list"
+        ) from None
 
 
 async def create_backup(
-    cluster: str,
-    checkpoints: Sequence[CheckpointSource],
+    open_checkpoints: OpenCheckpoints,
     repository: Repository,
     started_at: datetime,
     on_progress: ProgressCallback,
+    *,
     rate: int | None = None,
+    verify: bool = True,
+    on_notice: Callable[[str], None] = lambda _: None,
 ) -> Manifest:
-    """Upload the files of a cluster's checkpoints that the repository lacks, then write the manifest.
-
-    Call this inside :func:`backup_marker`.
+    """Upload the files of a deployment that the repository lacks or has damaged, then write the manifest.
 
     Args:
-        cluster: The cluster ID or, with several shards, the deployment ID.
-        checkpoints: The checkpoint of each shard, in the order of their numbers.
+        open_checkpoints: Takes the checkpoints. It is called again if stored files turn out to be damaged.
         repository: The repository.
-        started_at: The start time of the backup in UTC, taken before the checkpoints were requested.
+        started_at: The current time, in UTC.
         on_progress: Called after each chunk, with its size and the total number of bytes to download.
-        rate: The download limit for all shards together, in bytes per second. None means unlimited.
+        rate: The read limit for all shards together, in bytes per second. None means unlimited.
+        verify: Whether to read the stored files that the backup reuses, and replace those that are damaged.
+        on_notice: Called with a message for the operator.
 
     Returns:
         The manifest of the new backup.
@@ -184,41 +152,45 @@ async def create_backup(
         RepositoryError: The repository cannot be written, or a file was deleted from it during the backup.
         AdminError: A node aborted the transfer, or an object was damaged in transit.
     """
-    previous = (await asyncio.to_thread(list_backups, repository)).backups
-    stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))
-    reused = [_find_stored_files(checkpoint.manifest, previous, stored_hashes) for checkpoint in checkpoints]
-    total = sum(
-        file.size
-        for checkpoint, hashes in zip(checkpoints, reused, strict=True)
-        for index, file in enumerate(checkpoint.manifest.files)
-        if index not in hashes
-    )
-    uploader = _Uploader(
-        repository,
-        stored_hashes,
-        RateLimiter(rate),
-        SPOOL_BYTES // len(checkpoints),
-        lambda count: on_progress(count, total),
-    )
-    # Download concurrently, because a node deletes a checkpoint that is not being read.
-    uploads = [asyncio.ensure_future(upload) for upload in map(uploader.upload, checkpoints, reused)]
-    try:
-        shards = tuple(await asyncio.gather(*uploads))
-    finally:
-        for upload in uploads:
-            upload.cancel()
-        await asyncio.gather(*uploads, return_exceptions=True)
-    # The cluster ID keeps the backup ID unique. Two clusters that share a repository can start a backup in the same
-    # second, and can be at the same log index if both are idle.
-    index = sum(shard.index for shard in shards)
-    backup_id = f"{started_at:{_TIME_FORMAT}}-{index}-{cluster.removeprefix('c-')[:8]}"
-    manifest = Manifest(backup_id, f"{started_at:%Y-%m-%dT%H:%M:%SZ}", cluster, shards)
-    if not {file.sha256 for file in manifest.files} <= {*await asyncio.to_thread(repository.list_names, FILES)}:
-        raise RepositoryError(
-            "files were deleted from the repository during the backup. Next step: run the backup again"
-        )
-    await asyncio.to_thread(repository.put, f"{BACKUPS}/{backup_id}.json", io.BytesIO(manifest.to_json()))
+    with markers.hold_marker(repository, markers.BACKUP, started_at):
+        await _wait_for_prune(repository, on_notice)
+        # Choose the sequence number before the checkpoints, so that no backup with a lower one started after them.
+        listing = await asyncio.to_thread(list_backups, repository)
+        backup_ids = [*listing.corrupt, *(backup.id for backup in listing.backups)]
+        sequence = max(map(parse_sequence, backup_ids), default=0) + 1
+        backup_id = f"{started_at:{markers.TIME_FORMAT}}-{sequence}-{secrets.token_hex(4)}"
+        stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))
+        uploader = _Uploader(repository, listing.backups, stored_hashes, RateLimiter(rate), on_progress)
+        while True:
+            async with open_checkpoints() as (cluster, checkpoints):
+                shards = await uploader.upload_all(checkpoints)
+            manifest = Manifest(backup_id, f"{started_at:%Y-%m-%dT%H:%M:%SZ}", cluster, shards)
+            # Verify only now. It can take hours, and a node deletes a checkpoint that is not being read.
+            damaged = await uploader.find_damaged(manifest.files) if verify else []
+            if not damaged:
+                break
+            for file in damaged:
+                on_notice(f"{FILES}/{file.sha256} is damaged in the repository; copying {file.path} again")
+        if not {file.sha256 for file in manifest.files} <= {*await asyncio.to_thread(repository.list_names, FILES)}:
+            raise RepositoryError(
+                "files were deleted from the repository during the backup. Next step: run the backup again"
+            )
+        # Do not use a thread, which could write the manifest after a cancellation has removed the marker.
+        repository.put(f"{BACKUPS}/{backup_id}.json", io.BytesIO(manifest.to_json()))
     return manifest
+
+
+async def _wait_for_prune(repository: Repository, on_notice: Callable[[str], None]) -> None:
+    """Wait for any running prune, which could delete files that the backup reuses."""
+    is_reported = False
+    while True:
+        found = await asyncio.to_thread(markers.list_markers, repository, datetime.now(UTC))
+        if markers.find_running(found, markers.PRUNE) is None:
+            return
+        if not is_reported:
+            on_notice("waiting for another process to finish pruning (up to an hour, if it was killed on another host)")
+            is_reported = True
+        await _sleep(PRUNE_POLL_INTERVAL_S)
 
 
 def _find_stored_files(
@@ -235,17 +207,60 @@ class _Uploader:
     """The copier of checkpoints into a repository. Several uploads may run concurrently."""
 
     repository: Repository
+    previous: Sequence[Manifest]
     stored_hashes: set[str]
+    """The files in the repository, except those that are known to be damaged."""
     limiter: RateLimiter
-    spool_bytes: int
-    on_progress: Callable[[int], None]
+    on_progress: ProgressCallback
+    intact_hashes: set[str] = field(default_factory=set)
+    """The files that this backup has written or verified."""
 
-    async def upload(self, checkpoint: CheckpointSource, reused: Mapping[int, str]) -> ShardBackup:
+    async def upload_all(self, checkpoints: Sequence[CheckpointSource]) -> tuple[ShardBackup, ...]:
+        """Store the files of all checkpoints that the repository lacks."""
+        reused = [_find_stored_files(source.manifest, self.previous, self.stored_hashes) for source in checkpoints]
+        total = sum(
+            file.size
+            for checkpoint, hashes in zip(checkpoints, reused, strict=True)
+            for index, file in enumerate(checkpoint.manifest.files)
+            if index not in hashes
+        )
+        store = partial(self._store, spool_bytes=SPOOL_BYTES // len(checkpoints), total_bytes=total)
+        # Download concurrently, because a node deletes a checkpoint that is not being read.
+        uploads = [
+            asyncio.ensure_future(self._upload(checkpoint, hashes, store))
+            for checkpoint, hashes in zip(checkpoints, reused, strict=True)
+        ]
+        try:
+            return tuple(await asyncio.gather(*uploads))
+        finally:
+            for upload in uploads:
+                upload.cancel()
+            await asyncio.gather(*uploads, return_exceptions=True)
+
+    async def find_damaged(self, files: Iterable[StoredFile]) -> list[StoredFile]:
+        """Verify the files that are not known to be intact. Return the damaged ones, and stop reusing them."""
+        damaged = []
+        for file in files:
+            if file.sha256 in self.intact_hashes or file.sha256 not in self.stored_hashes:
+                continue
+            if await _check_file(self.repository, file.sha256, self.limiter, lambda _: None):
+                self.stored_hashes.remove(file.sha256)
+                damaged.append(file)
+            else:
+                self.intact_hashes.add(file.sha256)
+        return damaged
+
+    async def _upload(
+        self,
+        checkpoint: CheckpointSource,
+        reused: Mapping[int, str],
+        store: Callable[[CheckpointFile, AsyncIterator[bytes]], Awaitable[str]],
+    ) -> ShardBackup:
         """Store the files of a checkpoint, except those whose indexes are in ``reused``."""
         source = checkpoint.manifest
         chunks = checkpoint.read_files([index for index in range(len(source.files)) if index not in reused])
         files = [
-            StoredFile(file.path, file.size, reused.get(index) or await self._store(file, chunks), file.content_id)
+            StoredFile(file.path, file.size, reused.get(index) or await store(file, chunks), file.content_id)
             for index, file in enumerate(source.files)
         ]
         return ShardBackup(
@@ -260,15 +275,18 @@ class _Uploader:
             next_stream_id=source.next_stream_id,
             is_sealed=source.is_sealed,
             origin=source.origin,
+            restored_from=source.restored_from,
         )
 
-    async def _store(self, file: CheckpointFile, chunks: AsyncIterator[bytes]) -> str:
-        """Download one file and store it under its SHA-256, unless it is already stored. Return the digest."""
+    async def _store(
+        self, file: CheckpointFile, chunks: AsyncIterator[bytes], spool_bytes: int, total_bytes: int
+    ) -> str:
+        """Download one file and store it under its SHA-256, unless an intact copy is there. Return the digest."""
         digest, remaining_bytes = hashlib.sha256(), file.size
-        with SpooledTemporaryFile(self.spool_bytes) as spool:
+        with SpooledTemporaryFile(spool_bytes) as spool:
             while remaining_bytes:
                 chunk = await anext(chunks)
-                self.on_progress(len(chunk))
+                self.on_progress(len(chunk), total_bytes)
                 await self.limiter.throttle(len(chunk))
                 remaining_bytes -= len(chunk)
                 digest.update(chunk)
@@ -276,45 +294,64 @@ class _Uploader:
             if file.sha256 and file.sha256 != digest.digest():
                 raise AdminError(f"{file.path} was damaged in transit. Next step: run the backup again")
             name = digest.hexdigest()
-            if name not in self.stored_hashes:
+            if name not in self.intact_hashes:
                 # Add the name first. Shards have identical files, and two writes of one object would collide.
+                self.intact_hashes.add(name)
                 self.stored_hashes.add(name)
                 spool.seek(0)
                 await asyncio.to_thread(self.repository.put, f"{FILES}/{name}", spool)
         return name
 
 
-def verify_backups(backups: Iterable[Manifest], repository: Repository, on_progress: ProgressCallback) -> list[str]:
+async def verify_backups(
+    backups: Iterable[Manifest], repository: Repository, on_progress: ProgressCallback, rate: int | None = None
+) -> list[str]:
     """Read every file of the given backups and verify its checksum.
 
     Args:
         backups: The backups to verify. A shared file is read only once.
         repository: The repository.
         on_progress: Called after each chunk, with its size and the total number of bytes to read.
+        rate: The read limit in bytes per second. None means unlimited.
 
     Returns:
-        A message for each file that is missing, unreadable or corrupt.
+        A message for each file that is missing, unreadable or corrupt. It names all backups that need the file.
     """
-    files = {
-        file.sha256: (file, f"shard {number} of {backup.id}" if len(backup.shards) > 1 else backup.id)
-        for backup in backups
-        for number, shard in enumerate(backup.shards)
-        for file in shard.files
-    }
-    total, problems = sum(file.size for file, _ in files.values()), []
-    for file, origin in files.values():
-        try:
-            with repository.open(f"{FILES}/{file.sha256}") as content:
-                digest = compute_sha256(content, lambda count: on_progress(count, total))
-        except FileNotFoundError:
-            problems.append(f"{file.path} of {origin} is missing")
-            continue
-        except RepositoryError as error:
-            problems.append(f"{file.path} of {origin} cannot be read: {error}")
-            continue
-        if digest != file.sha256:
-            problems.append(f"{file.path} of {origin} is corrupt: checksum mismatch in {FILES}/{file.sha256}")
+    files: dict[str, StoredFile] = {}
+    origins: dict[str, list[str]] = {}
+    for backup in backups:
+        for number, shard in enumerate(backup.shards):
+            origin = f"shard {number} of {backup.id}" if len(backup.shards) > 1 else backup.id
+            for file in shard.files:
+                files[file.sha256] = file
+                origins.setdefault(file.sha256, []).append(origin)
+    total = sum(file.size for file in files.values())
+    limiter = RateLimiter(rate)
+    problems = []
+    for sha256, file in files.items():
+        if problem := await _check_file(repository, sha256, limiter, lambda count: on_progress(count, total)):
+            problems.append(f"{file.path} of {', '.join(origins[sha256])} {problem}")
     return problems
+
+
+async def _check_file(
+    repository: Repository, sha256: str, limiter: RateLimiter, on_progress: Callable[[int], None]
+) -> str:
+    """Read a stored file. Return what is wrong with it, or an empty string if it is intact."""
+    digest = hashlib.sha256()
+    try:
+        with await asyncio.to_thread(repository.open, f"{FILES}/{sha256}") as content:
+            while chunk := await asyncio.to_thread(content.read, CHUNK_BYTES):
+                digest.update(chunk)
+                on_progress(len(chunk))
+                await limiter.throttle(len(chunk))
+    except FileNotFoundError:
+        return "is missing"
+    except RepositoryError as error:
+        return f"cannot be read: {error}"
+    if digest.hexdigest() != sha256:
+        return f"is corrupt: checksum mismatch in {FILES}/{sha256}"
+    return ""
 
 
 def compute_sha256(content: "ObjectReader | IO[bytes]", on_progress: Callable[[int], None]) -> str:
@@ -326,103 +363,35 @@ def compute_sha256(content: "ObjectReader | IO[bytes]", on_progress: Callable[[i
     return digest.hexdigest()
 
 
-def prune(repository: Repository, keep: int, now: datetime, cluster: str) -> list[str]:
-    """Delete all but the newest backups of a cluster, and the files that no backup references.
-
-    A running backup relies on files that are already stored. Both operations therefore write their own marker first and
-    then look for the other's, so at least one of them sees the other in any interleaving. A backup then waits, and a
-    prune leaves the files for its next run. During a restore, nothing is deleted.
-
-    Args:
-        repository: The repository.
-        keep: The number of backups to keep, at least 1.
-        now: The current time, in UTC.
-        cluster: The cluster ID. Backups of other clusters are kept.
-
-    Returns:
-        The IDs of the deleted backups.
-
-    Raises:
-        RepositoryError: The repository cannot be read or written.
-    """
-    marker = f"{RUNNING}/{_marker_name(now, PRUNE)}"
-    repository.put(marker, io.BytesIO(b""))
-    try:
-        markers = repository.list_names(RUNNING)
-        if _has_live_marker(markers, RESTORE, now, MARKER_TTL):
-            return []  # The restore may be reading one of the old backups.
-        cluster_backups = [backup for backup in list_backups(repository).backups if backup.cluster == cluster]
-        expired = sort_by_age(cluster_backups)[:-keep]
-        for backup in expired:
-            repository.delete(f"{BACKUPS}/{backup.id}.json")
-        can_delete_files = not _has_live_marker(markers, BACKUPS, now, MARKER_TTL)
-        for other_marker in markers:
-            if not _has_live_marker([other_marker], "", now, MARKER_TTL):  # Abandoned by a process that was killed.
-                repository.delete(f"{RUNNING}/{other_marker}")
-        backups, corrupt = list_backups(repository)
-        if can_delete_files and not corrupt:  # A corrupt manifest could reference any file.
-            referenced = {file.sha256 for backup in backups for file in backup.files}
-            for name in repository.list_names(FILES):
-                if name not in referenced:
-                    repository.delete(f"{FILES}/{name}")
-    finally:
-        repository.delete(marker)
-    return [backup.id for backup in expired]
-
-
 def sort_by_age(backups: Iterable[Manifest]) -> list[Manifest]:
-    """Sort the backups of one cluster, oldest first. Use the log position, because clocks may be wrong."""
+    """Sort backups by their sequence numbers, oldest first. The log position orders backups that ran concurrently."""
 
-    def position(backup: Manifest) -> tuple[int, int, int, str]:
+    def age(backup: Manifest) -> tuple[int, int, int, int, str]:
         # The unsafe recovery of one shard can lower its term and index, but it raises its generation floor.
         floors = sum(shard.generation_floor for shard in backup.shards)
-        return floors, sum(shard.term for shard in backup.shards), backup.index, backup.id
+        terms = sum(shard.term for shard in backup.shards)
+        return parse_sequence(backup.id), floors, terms, backup.index, backup.id
 
-    return sorted(backups, key=position)
+    return sorted(backups, key=age)
 
 
 def find_superseding(final: Manifest, backups: Sequence[Manifest]) -> Manifest | None:
     """Return a backup which proves that the deployment of a final backup has since been unsealed or succeeded."""
-    history = sort_by_age([final, *(other for other in backups if other.cluster == final.cluster)])
-    unsealed = [other for other in history[history.index(final) :] if not other.is_final]
-    # The logs of different deployments are not comparable, so this relies on the times in the IDs.
-    relatives = [other for other in backups if other.origin == final.origin and other.cluster != final.cluster]
-    return max(
-        [*unsealed, *(other for other in relatives if other.id > final.id)], key=lambda other: other.id, default=None
-    )
+    history = sort_by_age([final, *(other for other in backups if other.origin == final.origin)])
+    for other in reversed(history[history.index(final) :]):
+        if other.cluster != final.cluster or not other.is_final:
+            return other
+    return None
 
 
 @contextlib.contextmanager
 def restore_marker(repository: Repository, now: datetime) -> Iterator[None]:
-    """Mark a restore as running, which blocks pruning for up to a day.
+    """Mark a restore as running, so that no backup is deleted.
 
     If the repository is not writable, the restore proceeds without a marker.
     """
-    marker = f"{RUNNING}/{_marker_name(now, RESTORE)}"
-    try:
-        repository.put(marker, io.BytesIO(b""))
-    except RepositoryError:
+    with contextlib.ExitStack() as stack:
+        if list_backup_ids(repository):  # Do not create a repository at a mistyped location.
+            with contextlib.suppress(RepositoryError):
+                stack.enter_context(markers.hold_marker(repository, markers.RESTORE, now))
         yield
-        return
-    try:
-        yield
-    finally:
-        with contextlib.suppress(RepositoryError):
-            repository.delete(marker)
-
-
-def _marker_name(now: datetime, operation: str) -> str:
-    return f"{now:{_TIME_FORMAT}}-{operation}-{secrets.token_hex(4)}"
-
-
-def _has_live_marker(markers: Iterable[str], operation: str, now: datetime, ttl: timedelta) -> bool:
-    """Return whether any marker of the given operation is younger than ``ttl``."""
-    for marker in markers:
-        timestamp, _, rest = marker.partition("-")
-        with contextlib.suppress(ValueError):
-            if (
-                rest.startswith(operation)
-                and now - datetime.strptime(timestamp, _TIME_FORMAT).replace(tzinfo=UTC) < ttl
-            ):
-                return True
-    return False

@@ -1,7 +1,8 @@
 """Backup repositories: a local directory or an S3-compatible bucket. Each write is atomic."""
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Protocol, Self
@@ -41,6 +42,18 @@ class Repository(Protocol):
 
     def delete(self, name: str) -> None:
         """Delete an object. A missing object is not an error."""
+        ...
+
+    def delete_partial_writes(self, folder: str, is_selected: Callable[[str], bool]) -> bool:
+        """Delete the data of unfinished ``put`` calls for the selected names in ``folder``.
+
+        Returns:
+            False if the store does not allow listing them.
+        """
+        ...
+
+    def delete_old_versions(self, folders: Sequence[str]) -> None:
+        """Permanently delete the versions that the store keeps of deleted objects in ``folders``."""
         ...
 
 
@@ -137,7 +150,7 @@ class FileRepository:
     def put(self, name: str, content: IO[bytes]) -> None:
         """Write a temporary file, fsync it and rename it into place."""
         path = self._path / name
-        temporary = path.with_name(f"{path.name}.{os.getpid()}.part")
+        temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
         with _translate_os_errors(path):
             if not self._path.exists():
                 self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -156,9 +169,23 @@ class FileRepository:
                 temporary.unlink(missing_ok=True)
 
     def delete(self, name: str) -> None:
-        """Delete a file, if it exists."""
-        with _translate_os_errors(self._path / name):
-            (self._path / name).unlink(missing_ok=True)
+        """Delete a file durably, if it exists."""
+        path = self._path / name
+        with suppress(FileNotFoundError), _translate_os_errors(path):
+            path.unlink()
+            fsync_directory(path.parent)
+
+    def delete_partial_writes(self, folder: str, is_selected: Callable[[str], bool]) -> bool:
+        """Delete the temporary files of the selected names in ``folder``."""
+        with _translate_os_errors(self._path / folder):
+            temporaries = [*(self._path / folder).glob("*.*.part")]
+        for temporary in temporaries:
+            if is_selected(temporary.name.rsplit(".", 2)[0]):
+                self.delete(f"{folder}/{temporary.name}")
+        return True
+
+    def delete_old_versions(self, folders: Sequence[str]) -> None:
+        """Do nothing, because a directory keeps no versions."""
 
 
 def _open_private(path: str, flags: int) -> int:
@@ -231,6 +258,54 @@ class S3Repository:
         # Unlike Amazon S3, Google Cloud Storage reports a missing object.
         with suppress(FileNotFoundError), self._translate_errors():
             self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
+
+    def delete_partial_writes(self, folder: str, is_selected: Callable[[str], bool]) -> bool:
+        """Abort the multipart uploads of the selected names in ``folder``. Return False if they cannot be listed."""
+        prefix = f"{self._prefix}{folder}/"
+        try:
+            pages = self._list_pages("list_multipart_uploads", prefix)
+        except RepositoryError:
+            return False
+        for page in pages:
+            for upload in page.get("Uploads", ()):
+                if is_selected(upload["Key"].removeprefix(prefix)):
+                    with self._translate_errors():
+                        self._client.abort_multipart_upload(
+                            Bucket=self._bucket, Key=upload["Key"], UploadId=upload["UploadId"]
+                        )
+        return True
+
+    def delete_old_versions(self, folders: Sequence[str]) -> None:
+        """Delete all versions and delete markers of the deleted objects in ``folders``."""
+        for folder in folders:
+            prefix = f"{self._prefix}{folder}/"
+            try:
+                pages = self._list_pages("list_object_versions", prefix)
+            except RepositoryError:
+                if self._is_versioned(prefix):
+                    raise
+                return
+            versions = [version for page in pages for version in page.get("Versions", ())]
+            delete_markers = [marker for page in pages for marker in page.get("DeleteMarkers", ())]
+            existing = {version["Key"] for version in versions if version["IsLatest"]}
+            # Delete the markers last. Otherwise, an interruption would bring deleted objects back.
+            for version in (*versions, *delete_markers):
+                if version["Key"] not in existing:
+                    with self._translate_errors():
+                        self._client.delete_object(
+                            Bucket=self._bucket, Key=version["Key"], VersionId=version["VersionId"]
+                        )
+
+    def _is_versioned(self, prefix: str) -> bool:
+        """Return whether a deletion creates a delete marker. Unlike GetBucketVersioning, this needs no permission."""
+        with suppress(FileNotFoundError), self._translate_errors():
+            response = self._client.delete_object(Bucket=self._bucket, Key=f"{prefix}versioning-probe")
+            return bool(response.get("DeleteMarker"))
+        return False
+
+    def _list_pages(self, operation: str, prefix: str) -> list[Any]:
+        with self._translate_errors():
+            return [*self._client.get_paginator(operation).paginate(Bucket=self._bucket, Prefix=prefix)]
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:

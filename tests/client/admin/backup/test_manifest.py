@@ -9,6 +9,7 @@ from durable_streams_client.admin.backup.manifest import (
     Manifest,
     ShardBackup,
     StoredFile,
+    _compute_checksum,
     index_immutable_files,
     parse_manifest,
 )
@@ -40,6 +41,8 @@ def test_indexes_only_immutable_files_of_same_instance() -> None:
 def with_file_fields(**changes: object) -> bytes:
     document = json.loads(BACKUP.to_json())
     document["shards"][0]["files"][0] |= changes
+    del document["checksum"]
+    document["checksum"] = _compute_checksum(document)
     return json.dumps(document).encode()
 
 
@@ -51,6 +54,7 @@ def with_file_fields(**changes: object) -> bytes:
         b"{}",
         b"[" * 100_000,
         BACKUP.to_json().replace(b'"format": 2', b'"format": 3'),
+        BACKUP.to_json().replace(b'"generation_floor": 3', b'"generation_floor": 2'),
         replace(BACKUP, shards=()).to_json(),
         with_file_fields(path="../identity"),
         with_file_fields(path="/etc/passwd"),
@@ -59,7 +63,7 @@ def with_file_fields(**changes: object) -> bytes:
         with_file_fields(size=-1),
         with_file_fields(more=1),
     ],
-    ids=range(12),
+    ids=range(13),
 )
 def test_rejects_corrupt_manifest(text: bytes) -> None:
     with pytest.raises(ValueError, match=r".") as raised:

@@ -1,11 +1,10 @@
-"""Tests for creating, verifying and pruning backups."""
+"""Tests for creating, ordering and verifying backups."""
 
 import asyncio
 import contextlib
 import hashlib
 import io
-from collections.abc import AsyncIterator, Callable, Sequence
-from datetime import UTC, datetime, timedelta
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import IO
 
@@ -16,49 +15,7 @@ from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_client.cli import main as cli
 from durable_streams_client.errors import AdminError, RepositoryError
-from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
-
-NOW = datetime(2026, 12, 20, tzinfo=UTC)
-CHUNK_SIZE = 3
-
-
-class FakeCheckpoint:
-    """A checkpoint of the given files. ``_`` in a name stands for ``.``, and ``.sst`` files are immutable."""
-
-    def __init__(self, instance_id: int = 1, index: int = 1, **files: bytes) -> None:
-        self.contents = [*files.values()]
-        self.requested: list[str] = []
-        self.chunks_until_failure = 1 << 30
-        entries = [
-            CheckpointFile(path=name.replace("_", "."), size=len(text), content_id="m" if name.endswith("sst") else "")
-            for name, text in files.items()
-        ]
-        self.manifest = CheckpointManifest(cluster="c", node="n1", instance_id=instance_id, index=index, files=entries)
-
-    async def read_files(self, file_indexes: Sequence[int]) -> AsyncIterator[bytes]:
-        self.requested = [self.manifest.files[file_index].path for file_index in file_indexes]
-        for file_index in file_indexes:
-            for start in range(0, len(self.contents[file_index]), CHUNK_SIZE):
-                self.chunks_until_failure -= 1
-                if self.chunks_until_failure < 0:
-                    raise AdminError("the node aborted the backup")
-                yield self.contents[file_index][start : start + CHUNK_SIZE]
-
-
-def back_up(
-    checkpoint: FakeCheckpoint,
-    repository: FileRepository,
-    delay_s: int = 0,
-    on_progress: operations.ProgressCallback = lambda *_: None,
-) -> Manifest:
-    async def main() -> Manifest:
-        started_at = NOW + timedelta(seconds=delay_s)
-        async with operations.backup_marker(repository, started_at):
-            return await operations.create_backup(
-                checkpoint.manifest.cluster, [checkpoint], repository, started_at, on_progress
-            )
-
-    return asyncio.run(main())
+from tests.client.admin.backup.fakes import NOW, FakeCheckpoint, back_up, back_up_shards, verify
 
 
 def read_backup(repository: FileRepository, backup: Manifest) -> dict[str, bytes]:
@@ -98,7 +55,7 @@ def test_does_not_store_object_that_fails_its_checksum(tmp_path: Path) -> None:
 def test_reuses_stored_immutable_files(tmp_path: Path) -> None:
     repository, progress = FileRepository(tmp_path), list[tuple[int, int]]()
     first = FakeCheckpoint(a_sst=b"unchanging", CURRENT=b"one", empty=b"")
-    first_backup = back_up(first, repository, on_progress=lambda count, total: progress.append((count, total)))
+    first_backup = back_up_shards([first], repository, on_progress=lambda count, total: progress.append((count, total)))
     assert first.requested == ["a.sst", "CURRENT", "empty"]
     assert (sum(count for count, _ in progress), progress[0][1]) == (13, 13)
     second = FakeCheckpoint(index=2, a_sst=b"unchanging", b_sst=b"new", CURRENT=b"two", empty=b"")
@@ -115,21 +72,17 @@ def test_reuses_stored_immutable_files(tmp_path: Path) -> None:
     assert repository.list_names("running") == []
 
 
-def back_up_shards(checkpoints: Sequence[FakeCheckpoint], repository: FileRepository) -> Manifest:
-    return asyncio.run(operations.create_backup("d", checkpoints, repository, NOW, lambda *_: None))
-
-
 def test_one_manifest_covers_all_shards_and_each_is_incremental(tmp_path: Path) -> None:
     repository = FileRepository(tmp_path)
     shards = [FakeCheckpoint(1, a_sst=b"zero", CURRENT=b"same"), FakeCheckpoint(2, a_sst=b"one!", CURRENT=b"same")]
     backup = back_up_shards(shards, repository)
     assert operations.list_backups(repository).backups == [backup]
     assert len(repository.list_names("files")) == 3
-    assert back_up_shards(shards, repository) == backup
+    second = back_up_shards(shards, repository)
+    assert second.shards == backup.shards
     assert [shard.requested for shard in shards] == [["CURRENT"], ["CURRENT"]]
     repository.delete(f"files/{backup.shards[1].files[0].sha256}")
-    problems = operations.verify_backups([backup], repository, lambda *_: None)
-    assert problems == [f"a.sst of shard 1 of {backup.id} is missing"]
+    assert verify(repository) == [f"a.sst of shard 1 of {backup.id}, shard 1 of {second.id} is missing"]
 
 
 def test_writes_no_manifest_if_one_shard_fails(tmp_path: Path) -> None:
@@ -140,10 +93,13 @@ def test_writes_no_manifest_if_one_shard_fails(tmp_path: Path) -> None:
     assert FileRepository(tmp_path).list_names("backups") == []
 
 
-def test_backup_after_recovery_of_a_shard_is_newer_despite_lower_index(tmp_path: Path) -> None:
+def test_concurrent_backup_after_recovery_of_a_shard_is_newer_despite_lower_index(tmp_path: Path) -> None:
     before, after = FakeCheckpoint(index=900), FakeCheckpoint(index=800)
     after.manifest.generation_floor = 10**13
-    backups = [back_up_shards([FakeCheckpoint(), shard], FileRepository(tmp_path)) for shard in (before, after)]
+    backups = [  # Separate repositories give both the same sequence number.
+        back_up_shards([FakeCheckpoint(), before], FileRepository(tmp_path / "before")),
+        back_up_shards([FakeCheckpoint(), after], FileRepository(tmp_path / "after")),
+    ]
     assert operations.sort_by_age(reversed(backups)) == backups
 
 
@@ -172,41 +128,79 @@ def test_aborted_backup_is_not_listed_and_can_be_retried(tmp_path: Path) -> None
 def test_verify_finds_bad_files_and_next_backup_replaces_them(tmp_path: Path) -> None:
     repository, checkpoint = FileRepository(tmp_path), FakeCheckpoint(a_sst=b"first", b_sst=b"second")
     backup = back_up(checkpoint, repository)
-    assert operations.verify_backups([backup], repository, lambda *_: None) == []
+    assert verify(repository) == []
     first, second = (f"files/{file.sha256}" for file in backup.files)
     repository.put(first, io.BytesIO(b"f1rst"))
     repository.delete(second)
-    problems = operations.verify_backups([backup], repository, lambda *_: None)
+    problems = verify(repository)
     assert problems == [
         f"a.sst of {backup.id} is corrupt: checksum mismatch in {first}",
         f"b.sst of {backup.id} is missing",
     ]
-    repository.delete(first)
     back_up(checkpoint, repository, delay_s=1)
-    assert operations.verify_backups(operations.list_backups(repository).backups, repository, lambda *_: None) == []
+    assert verify(repository) == []
 
 
-def test_prune_deletes_old_backups_and_unreferenced_files(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["table_sst", "CURRENT", "object"])
+def test_backup_repairs_damaged_file_and_copies_no_other_again(tmp_path: Path, name: str) -> None:
     repository = FileRepository(tmp_path)
-    backups = [
-        back_up(FakeCheckpoint(index=n, a_sst=b"same", CURRENT=b"%d" % n), repository, delay_s=n) for n in range(1, 5)
-    ]
-    deleted = operations.prune(repository, 2, NOW, "c")
-    assert deleted == [backup.id for backup in backups[:2]]
-    assert operations.list_backups(repository).backups == backups[2:]
-    needed = {hashlib.sha256(text).hexdigest() for text in (b"same", b"3", b"4")}
-    assert set(repository.list_names("files")) == needed
+    checkpoint = FakeCheckpoint(1, 1, "c", other_sst=b"other", **{name: b"intact"})
+    if name == "object":
+        with_checksums(checkpoint)
+    damaged = back_up(checkpoint, repository).files[1]
+    repository.put(f"files/{damaged.sha256}", io.BytesIO(b"broken"))
+    back_up(checkpoint, repository)
+    assert checkpoint.requested == [damaged.path]
+    assert verify(repository) == []
 
 
-def test_prune_keeps_files_while_a_backup_is_running(tmp_path: Path) -> None:
+def test_backup_fails_if_it_cannot_repair_a_damaged_file(tmp_path: Path) -> None:
     repository = FileRepository(tmp_path)
-    for n in (1, 2):
-        back_up(FakeCheckpoint(index=n, CURRENT=b"%d" % n), repository, delay_s=n)
-    repository.put("running/20261220T000000Z-backups-1", io.BytesIO(b""))
-    assert len(operations.prune(repository, 1, NOW + timedelta(hours=1), "c")) == 1
-    assert len(repository.list_names("files")) == 2
-    operations.prune(repository, 1, NOW + timedelta(days=2), "c")
-    assert len(repository.list_names("files")) == 1
+    checkpoint = FakeCheckpoint(a_sst=b"intact")
+    first = back_up(checkpoint, repository)
+    repository.put(f"files/{first.files[0].sha256}", io.BytesIO(b"broken"))
+    checkpoint.chunks_until_failure = 0
+    with pytest.raises(AdminError):
+        back_up(checkpoint, repository)
+    assert operations.list_backups(repository).backups == [first]
+    back_up_shards([checkpoint], repository, verify=False)
+
+
+@pytest.mark.parametrize(("index", "delay_s"), [(1, 1), (9, -86_400), (1, -86_400), (5, 0)])
+def test_later_backup_is_newer_whatever_its_clock_and_log_position(tmp_path: Path, index: int, delay_s: int) -> None:
+    repository = FileRepository(tmp_path)
+    first = back_up(FakeCheckpoint(index=5), repository)
+    second = back_up(FakeCheckpoint(index=index), repository, delay_s)
+    assert operations.list_backups(repository).backups == [first, second]
+
+
+async def test_slow_backup_is_older_than_one_that_overtakes_it(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+
+    @contextlib.asynccontextmanager
+    async def open_slowly() -> AsyncIterator[tuple[str, list[FakeCheckpoint]]]:
+        await asyncio.to_thread(back_up, FakeCheckpoint(index=2), repository)
+        yield "c", [FakeCheckpoint(index=1)]
+
+    await operations.create_backup(open_slowly, repository, NOW, lambda *_: None)
+    assert [backup.index for backup in operations.list_backups(repository).backups] == [1, 2]
+
+
+def test_final_backup_is_superseded_by_a_successor_whose_clock_is_behind(tmp_path: Path) -> None:
+    repository = FileRepository(tmp_path)
+    sealed = FakeCheckpoint()
+    sealed.manifest.is_sealed = True
+    successor = FakeCheckpoint(cluster="successor")
+    successor.manifest.origin = "c"
+    final = back_up(sealed, repository)
+    assert operations.find_superseding(final, [final]) is None
+    newer = back_up(successor, repository, delay_s=-60)
+    assert operations.find_superseding(final, [final, newer]) == newer
+
+
+def test_restore_does_not_create_a_repository(tmp_path: Path) -> None:
+    with operations.restore_marker(FileRepository(tmp_path / "typo"), NOW):
+        assert not (tmp_path / "typo").exists()
 
 
 def test_read_manifest_reports_missing_or_corrupt_backup(tmp_path: Path) -> None:
@@ -216,18 +210,6 @@ def test_read_manifest_reports_missing_or_corrupt_backup(tmp_path: Path) -> None
     repository.put("backups/x.json", io.BytesIO(b"{}"))
     with pytest.raises(RepositoryError, match="the manifest of backup x is corrupt"):
         operations.read_manifest(repository, "x")
-
-
-def test_corrupt_manifest_blocks_only_file_deletion(tmp_path: Path) -> None:
-    repository = FileRepository(tmp_path)
-    back_up(FakeCheckpoint(index=1, CURRENT=b"1"), repository)
-    repository.put("backups/x.json", io.BytesIO(b"{}"))
-    newest = back_up(FakeCheckpoint(index=2, CURRENT=b"2"), repository, delay_s=1)
-    assert len(operations.prune(repository, 1, NOW, "c")) == 1
-    backups, corrupt = operations.list_backups(repository)
-    assert backups == [newest]
-    assert "backups/x.json is corrupt" in corrupt[0]
-    assert len(repository.list_names("files")) == 2
 
 
 def test_simultaneous_backups_of_two_clusters_have_distinct_ids(tmp_path: Path) -> None:
@@ -240,57 +222,6 @@ def test_simultaneous_backups_of_two_clusters_have_distinct_ids(tmp_path: Path) 
         checkpoint.manifest.cluster = cluster
         back_up(checkpoint, repository)
     assert len({backup.id for backup in operations.list_backups(repository).backups}) == 2
-
-
-def test_prune_ignores_other_clusters(tmp_path: Path) -> None:
-    repository, other = FileRepository(tmp_path), FakeCheckpoint(index=1, CURRENT=b"1")
-    other.manifest.cluster = "other"
-    expected = [back_up(other, repository), back_up(FakeCheckpoint(index=2, CURRENT=b"2"), repository, delay_s=1)]
-    assert operations.prune(repository, 1, NOW, "c") == []
-    assert operations.list_backups(repository).backups == expected
-
-
-class RacingRepository(FileRepository):
-    """A repository that runs a callback just before its n-th list or delete call, to simulate a race."""
-
-    def __init__(self, path: Path, race_at: int, race: Callable[[], object]) -> None:
-        super().__init__(path)
-        self.calls_left, self.race = race_at, race
-
-    def list_names(self, folder: str) -> list[str]:
-        self.calls_left -= 1
-        if self.calls_left == 0:
-            self.race()
-        return super().list_names(folder)
-
-    def delete(self, name: str) -> None:
-        self.calls_left -= 1
-        if self.calls_left == 0:
-            self.race()
-        super().delete(name)
-
-
-@pytest.mark.parametrize("race_at", range(1, 8))
-def test_prune_keeps_files_of_concurrent_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, race_at: int) -> None:
-    repository = FileRepository(tmp_path)
-    for n in (1, 2, 3):
-        back_up(FakeCheckpoint(index=n, a_sst=b"%d" % n), repository, delay_s=n)
-    waited = []
-
-    async def wait(_: float) -> None:
-        waited.append(1)
-        raise InterruptedError
-
-    monkeypatch.setattr(operations, "_sleep", wait)
-
-    def race() -> None:
-        with contextlib.suppress(InterruptedError):
-            back_up(FakeCheckpoint(index=4, a_sst=b"1"), repository, delay_s=4)
-
-    operations.prune(RacingRepository(tmp_path, race_at, race), 1, datetime.now(UTC), "c")
-    backups = operations.list_backups(repository).backups
-    assert backups[-1].index == (3 if waited else 4)
-    assert operations.verify_backups(backups, repository, lambda *_: None) == []
 
 
 async def test_rate_limit_allows_no_burst(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -322,35 +253,6 @@ def test_verify_respects_rate_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("os.setpriority", lambda *_: None)
     assert cli.main(["admin", "backup", "verify", str(tmp_path), "--rate", "5"]) == 0
     assert slept == pytest.approx([2.0])
-
-
-def test_prune_deletes_nothing_during_restore(tmp_path: Path) -> None:
-    repository = FileRepository(tmp_path)
-    for n in (1, 2):
-        back_up(FakeCheckpoint(index=n, CURRENT=b"%d" % n), repository, delay_s=n)
-    with operations.restore_marker(repository, NOW):
-        assert operations.prune(repository, 1, NOW, "c") == []
-    assert len(operations.prune(repository, 1, NOW, "c")) == 1
-
-
-def test_prune_orders_backups_by_log_position(tmp_path: Path) -> None:
-    repository = FileRepository(tmp_path)
-    ahead = back_up(FakeCheckpoint(index=1, CURRENT=b"1"), repository, delay_s=30 * 86_400)
-    newest = back_up(FakeCheckpoint(index=2, CURRENT=b"2"), repository)
-    assert operations.prune(repository, 1, NOW, "c") == [ahead.id]
-    assert operations.list_backups(repository).backups == [newest]
-
-
-async def test_long_backup_renews_its_marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression test: the marker of a long backup was considered abandoned, and its files were pruned."""
-    monkeypatch.setattr(operations, "MARKER_RENEWAL_INTERVAL_S", 0.01)
-    repository = FileRepository(tmp_path)
-    async with operations.backup_marker(repository, NOW - timedelta(days=3)):
-        while len(repository.list_names("running")) < 3:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-        assert not operations.prune(repository, 1, datetime.now(UTC), "c")
-        assert repository.list_names("running")
-    assert repository.list_names("running") == []
 
 
 def test_backup_fails_if_its_files_are_deleted(tmp_path: Path) -> None:

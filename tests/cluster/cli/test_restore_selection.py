@@ -1,0 +1,48 @@
+"""The choice of the backup that ``admin restore`` restores by default."""
+
+from pathlib import Path
+
+import pytest
+
+from durable_streams_client.admin.backup.manifest import Manifest
+from durable_streams_client.admin.backup.repository import FileRepository
+from durable_streams_client.errors import RepositoryError
+from durable_streams_cluster.cli.restore import _select_backup
+from durable_streams_cluster.streams.generations import skip_lost_generations
+from durable_streams_cluster.streams.view import GroupState
+from tests.client.admin.backup.fakes import FakeCheckpoint, back_up
+
+
+def back_up_clusters(path: Path, *clusters: str) -> list[Manifest]:
+    """Back up each cluster in turn, with falling times and log indexes. Only ``restored`` has skipped generations."""
+    backups = []
+    for number, cluster in enumerate(clusters):
+        checkpoint = FakeCheckpoint(index=100 - number, cluster=cluster)
+        if cluster == "restored":
+            checkpoint.manifest.generation_floor = skip_lost_generations(GroupState(), 0).generation_floor
+        backups.append(back_up(checkpoint, FileRepository(path), delay_s=-number))
+    return backups
+
+
+@pytest.mark.parametrize("clusters", [("old", "old"), ("old", "restored"), ("old", "restored", "restored")])
+def test_selects_the_last_backup(tmp_path: Path, clusters: tuple[str, ...]) -> None:
+    backups = back_up_clusters(tmp_path, *clusters)
+    assert _select_backup(FileRepository(tmp_path), None) == backups[-1]
+
+
+@pytest.mark.parametrize("clusters", [("old", "empty"), ("restored", "old", "restored")])
+def test_requires_a_choice_unless_the_last_cluster_replaced_the_others(
+    tmp_path: Path, clusters: tuple[str, ...]
+) -> None:
+    back_up_clusters(tmp_path, *clusters)
+    with pytest.raises(RepositoryError, match="several clusters"):
+        _select_backup(FileRepository(tmp_path), None)
+
+
+def test_requires_a_choice_only_if_the_corrupt_manifest_is_the_newest(tmp_path: Path) -> None:
+    older, newer = back_up_clusters(tmp_path, "c", "c")
+    (tmp_path / "backups" / f"{newer.id}.json").write_bytes(b"")
+    with pytest.raises(RepositoryError, match=f"--backup {older.id}"):
+        _select_backup(FileRepository(tmp_path), None)
+    (newest,) = back_up_clusters(tmp_path, "c")
+    assert _select_backup(FileRepository(tmp_path), None) == newest
