@@ -160,6 +160,8 @@ backup:
   keep: 14
   # -- Maximum read rate per second of scheduled backups, to limit the impact on the node's disk.
   rate: 50MiB
+  # -- Whether scheduled backups read the stored files that they reuse, and repair damaged ones.
+  verify: true
   # -- Backup to restore into the volume of each shard's first node: `latest` or a backup ID. Use only with
   # `helm template`; see docs/operations/kubernetes.md.
   restore: ""

@@ -83,6 +83,14 @@ spec:
     spec:
       activeDeadlineSeconds: 43200
       backoffLimit: 2
+      podFailurePolicy:
+        rules:
+        - action: FailJob
+          onExitCodes:
+            operator: In
+            values:
+            - 5
+          onPodConditions: []
       template:
         metadata:
           labels:

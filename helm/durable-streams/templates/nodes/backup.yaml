@@ -1,5 +1,8 @@
 {{- if .Values.backup.enabled }}
 {{- $run := printf "%s --keep %d --rate %v" (include "ds.backupCommand" . | trim) (int .Values.backup.keep) .Values.backup.rate }}
+{{- if not .Values.backup.verify }}
+{{- $run = printf "%s --no-verify" $run }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -17,6 +20,12 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      # Exit code 5 means that only the pruning is incomplete. A retry would push an older backup out.
+      podFailurePolicy:
+        rules:
+          - action: FailJob
+            onExitCodes: {operator: In, values: [5]}
+            onPodConditions: []  # The schema of Kubernetes 1.27 requires this field.
       activeDeadlineSeconds: 43200
       template:
         metadata:
