@@ -10,7 +10,6 @@ deletion delay keeps an object readable after it is retired (docs/design/cold-ti
 import asyncio
 import os
 import shutil
-import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from hashlib import sha256
 from pathlib import Path
@@ -50,8 +49,6 @@ MAX_FLUSH_POLLS = 600
 T = TypeVar("T")
 ReadFn = Callable[[], Awaitable[object]]
 SendFn = Callable[[CheckpointResponse], Awaitable[None]]
-_Checkpoint = tuple[CheckpointManifest, list[str]]
-"""A manifest, and the bucket prefix of each object. The objects come first in the manifest's files."""
 
 
 class CheckpointService:
@@ -89,26 +86,27 @@ class CheckpointService:
             self._driver.group.metrics.limit_registry.rejections[Limit.BACKUPS] += 1
             raise Overloaded(Limit.BACKUPS, "a backup is already in progress on this node; try another node", 60)
         self._is_busy = True
-        create_task: asyncio.Future[_Checkpoint] | None = None
+        create_task: asyncio.Future[CheckpointManifest] | None = None
         try:
             await self._driver.group.read_barrier()
             create_task = asyncio.ensure_future(self._create())
-            manifest, prefixes = await asyncio.shield(create_task)
+            manifest = await asyncio.shield(create_task)
             await _with_idle_timeout(send(CheckpointResponse(manifest=manifest)))
             request = await _with_idle_timeout(read())
             file_indexes = request.file_indexes if isinstance(request, CheckpointRequest) else ()
             if len(file_indexes) > len(manifest.files) or any(index >= len(manifest.files) for index in file_indexes):
                 raise BadRequest("file_indexes", f"is out of range: the checkpoint has {len(manifest.files)} files")
             for index in file_indexes:
-                if index < len(prefixes):
-                    await self._send_object(prefixes[index], manifest.files[index], send)
+                file = manifest.files[index]
+                if file.path.startswith(OBJECTS_DIR):
+                    await self._send_object(manifest.prefixes[file.prefix_index], file, send)
                 else:
-                    await self._send_file(self._checkpoint_dir / manifest.files[index].path, send)
+                    await self._send_file(self._checkpoint_dir / file.path, send)
         finally:
             self._cleanup_task = asyncio.ensure_future(self._clean_up(create_task))
             await asyncio.shield(self._cleanup_task)
 
-    async def _clean_up(self, create_task: "asyncio.Future[_Checkpoint] | None") -> None:
+    async def _clean_up(self, create_task: "asyncio.Future[CheckpointManifest] | None") -> None:
         """Delete the checkpoint. Wait for its creation first, which continues even if the client has disconnected."""
         if create_task is not None:
             await asyncio.wait({create_task})
@@ -117,7 +115,7 @@ class CheckpointService:
         await asyncio.to_thread(shutil.rmtree, self._checkpoint_dir, ignore_errors=True)
         self._is_busy = False
 
-    async def _create(self) -> _Checkpoint:
+    async def _create(self) -> CheckpointManifest:
         # Flush most of the memtables while appends continue. Appends then block only for the data written meanwhile.
         await self._run_quiesced(self._kv.flush)
         for _ in range(MAX_FLUSH_POLLS):
@@ -140,9 +138,9 @@ class CheckpointService:
             origin=applied.group.origin,
             restored_from=applied.group.restored_from,
         )
-        prefixes = await asyncio.to_thread(_add_objects, manifest, rows)
+        await asyncio.to_thread(_add_objects, manifest, rows)
         manifest.files.extend(await asyncio.to_thread(lambda: list(_list_files(self._checkpoint_dir))))
-        return manifest, prefixes
+        return manifest
 
     def _copy_store(self) -> tuple[AppliedState, Iterator[ObjectRow]]:
         """Create the checkpoint, and return its applied state and its object rows.
@@ -201,14 +199,14 @@ async def _with_idle_timeout(operation: Awaitable[object]) -> object:
         raise Unavailable(f"checkpoint transfer timed out: the client was idle for {IDLE_TIMEOUT_S:g} s") from None
 
 
-def _add_objects(manifest: CheckpointManifest, rows: Iterable[ObjectRow]) -> list[str]:
-    """Add the live objects to the manifest, and return their prefixes. Keeping the rows would take far more memory."""
-    prefixes = []
+def _add_objects(manifest: CheckpointManifest, rows: Iterable[ObjectRow]) -> None:
+    """Add the live objects and their prefixes to the manifest."""
     for row in rows:
         if row.is_live:
-            manifest.files.add(path=OBJECTS_DIR + row.name, size=row.size, sha256=row.sha256)
-            prefixes.append(sys.intern(row.prefix))
-    return prefixes
+            if row.prefix not in manifest.prefixes:
+                manifest.prefixes.append(row.prefix)
+            index = list(manifest.prefixes).index(row.prefix)
+            manifest.files.add(path=OBJECTS_DIR + row.name, size=row.size, sha256=row.sha256, prefix_index=index)
 
 
 def _list_files(directory: Path) -> Iterator[CheckpointFile]:

@@ -310,6 +310,7 @@ class CheckpointManifest(_message.Message):
     NEXT_STREAM_ID_FIELD_NUMBER: _builtins.int
     IS_SEALED_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
+    PREFIXES_FIELD_NUMBER: _builtins.int
     RESTORED_FROM_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     node: _builtins.str
@@ -336,6 +337,10 @@ class CheckpointManifest(_message.Message):
     """The ID of the backup from which the deployment was restored or split. Empty if there is none."""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckpointFile]: ...
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The bucket prefixes of the objects in `files`."""
+
     def __init__(
         self,
         *,
@@ -352,11 +357,12 @@ class CheckpointManifest(_message.Message):
         next_stream_id: _builtins.int = ...,
         is_sealed: _builtins.bool = ...,
         origin: _builtins.str = ...,
+        prefixes: _abc.Iterable[_builtins.str] | None = ...,
         restored_from: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "is_sealed", b"is_sealed", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "restored_from", b"restored_from", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "is_sealed", b"is_sealed", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "prefixes", b"prefixes", "restored_from", b"restored_from", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -370,6 +376,7 @@ class CheckpointFile(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     CONTENT_ID_FIELD_NUMBER: _builtins.int
     SHA256_FIELD_NUMBER: _builtins.int
+    PREFIX_INDEX_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """Relative to the data directory, or `objects/NAME` for an object in the cluster's bucket."""
     size: _builtins.int
@@ -382,6 +389,8 @@ class CheckpointFile(_message.Message):
     """The SHA-256 of the content, if the node knows it. The client need not request content that it already has, and must
     reject content that does not match.
     """
+    prefix_index: _builtins.int
+    """For an object, the position of its prefix in the manifest's `prefixes`."""
     def __init__(
         self,
         *,
@@ -389,10 +398,11 @@ class CheckpointFile(_message.Message):
         size: _builtins.int = ...,
         content_id: _builtins.str = ...,
         sha256: _builtins.bytes = ...,
+        prefix_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_id", b"content_id", "path", b"path", "sha256", b"sha256", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content_id", b"content_id", "path", b"path", "prefix_index", b"prefix_index", "sha256", b"sha256", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
