@@ -369,6 +369,16 @@ class Admin:
             coordinator = CheckpointCoordinator(operations, shard_count, secrets.token_hex(8))
             yield Checkpoints(topology.deployment or topology.cluster, await coordinator.take_checkpoints())
 
+    async def topology(self) -> TopologyResponse:
+        """Return the deployment's IDs and shards, as the first target that responds reports them.
+
+        Raises:
+            AdminError: No target responded.
+        """
+        async with AsyncExitStack() as stack:
+            _, _, topology = await self._try_targets(stack, self._targets, self._fetch_topology)
+            return topology
+
     async def _fetch_topology(
         self, target: str, channel: grpc.aio.Channel
     ) -> tuple[str, grpc.aio.Channel, TopologyResponse]:
