@@ -11,6 +11,8 @@ Modules:
     write_mode: Makes all shards read-only, sealed or writable.
     erasure: Removes deleted data from the files, periodically and on request.
     restore: Builds a data directory from a backup.
+    staging: Creates and discards the staging directory of a restore.
+    objects: Finds intact copies of objects, for a restore and for the repair of a bucket.
     split: Creates the store of a new shard from the checkpoint of its parent.
     offline: Inspects and recovers the data directories of stopped nodes.
 

@@ -1,8 +1,9 @@
 """Offline inspection of data directories, and unsafe recovery of one of them as a new single-node cluster."""
 
+import asyncio
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -108,7 +109,9 @@ def _exists(path: Path) -> bool:
 
 async def is_object_intact(bucket: Bucket, row: ObjectRow) -> bool:
     """Download an object, and return whether it exists and matches its checksum. Raises Unavailable."""
-    return hashlib.sha256(await bucket.get(row.path, 0, row.size)).digest() == row.sha256
+    content = await bucket.get(row.path, 0, row.size)
+    digest = await asyncio.to_thread(hashlib.sha256, content)
+    return digest.digest() == row.sha256
 
 
 def open_store(path: Path) -> RocksKv:
@@ -139,6 +142,7 @@ def recover(
     name: str | None = None,
     restore_point: RestorePoint | None = None,
     claim: PrefixClaim | None = None,
+    copied: Sequence[ObjectRow] = (),
 ) -> RecoveryResult:
     """Turn an inspected data directory into a new single-node cluster.
 
@@ -150,8 +154,8 @@ def recover(
         randrange: Returns a random integer below its argument.
         name: The new node name. Defaults to the current one.
         restore_point: Set if the directory is from a backup.
-        claim: The prefix and the bucket URL of a restored cluster. The caller must have copied the live objects there,
-            unless the cluster continues a predecessor, whose objects it inherits.
+        claim: The prefix and the bucket URL of a restored cluster.
+        copied: The new rows of the objects that the caller has put under that prefix. All others are inherited.
 
     Raises:
         DataDirLocked: Another process is using the directory.
@@ -171,7 +175,6 @@ def recover(
             kv, stored_identity, summary, randrange, NodeId(name or stored_identity.node), restore_point
         )
         if claim is not None:
-            copied = None if restore_point is not None and restore_point.predecessor else report.objects
             _claim_prefix(kv, batch, copied, replace(claim, cluster=new_identity.cluster))
         write_blocking(kv, batch)
         kv.sync()
@@ -209,15 +212,16 @@ def _build_recovery_batch(
     return new_identity, batch
 
 
-def _claim_prefix(kv: KvView, batch: WriteBatch, copied: Iterable[ObjectRow] | None, claim: PrefixClaim) -> None:
-    """Stage the claim of a new prefix. ``copied`` has all live objects if they were copied there, and else is None."""
+def _claim_prefix(kv: KvView, batch: WriteBatch, copied: Sequence[ObjectRow], claim: PrefixClaim) -> None:
+    """Stage the claim of a new prefix, and the rows of the objects that were copied there."""
     view = StreamReader(kv)
     state = change_prefix(view.bucket_state(), claim)
-    if copied is not None:
-        state = replace(state, inherited_objects=0, old_prefixes=())
-        for row in copied:
-            encoded = codecs.encode_object_row(replace(row, prefix=claim.prefix))
-            batch.put(ColumnFamily.DATA, keys.object_row(view.epoch, row.number), encoded)
+    inherited_objects = state.live_objects - len(copied)
+    # A resumed restore may have claimed the same prefix before.
+    old_prefixes = tuple(prefix for prefix in state.old_prefixes if prefix != claim.prefix)
+    state = replace(state, inherited_objects=inherited_objects, old_prefixes=old_prefixes if inherited_objects else ())
+    for row in copied:
+        batch.put(ColumnFamily.DATA, keys.object_row(view.epoch, row.number), codecs.encode_object_row(row))
     batch.put(ColumnFamily.DATA, keys.bucket_state(view.epoch), codecs.encode_bucket_state(state))
 
 

@@ -4,24 +4,23 @@ Each shard has its own data directory, and the restore works in a staging direct
 while that exists. The restore can be interrupted at any point and resumes without downloading files again. Once all
 shards are staged, their files are moved into place.
 
-The objects of a backup are not staged. They go from the repository to the bucket, under a new prefix for each shard.
-The split of a final backup leaves them where they are instead.
+A restore that is refused deletes what it has written. So does a different restore into the directory of an interrupted
+one. The objects of a backup are not staged; see ``admin.objects``.
 """
 
 import asyncio
 import contextlib
-import hashlib
 import math
 import shutil
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, partial
 from itertools import filterfalse
 from pathlib import Path
-from random import Random
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from durable_streams_client.admin.backup.manifest import Manifest, StoredFile
@@ -29,39 +28,52 @@ from durable_streams_client.admin.backup.operations import FILES, ProgressCallba
 from durable_streams_client.admin.backup.repository import CHUNK_BYTES, Repository
 from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.admin.checkpoint import OBJECTS_DIR
-from durable_streams_cluster.admin.offline import inspect_data_dir, is_object_intact, recover
-from durable_streams_cluster.admin.split import SplitHook, split_checkpoint
-from durable_streams_cluster.cold_tier.ownership import generate_prefix
-from durable_streams_cluster.common.errors import ConfigError, NewerBuildRequired, StorageError, Unavailable
+from durable_streams_cluster.admin.objects import (
+    LostObject,
+    ObjectRestorer,
+    RestoredObjects,
+    TargetBucket,
+    list_prefixes,
+    marker_path,
+)
+from durable_streams_cluster.admin.offline import inspect_data_dir, recover
+from durable_streams_cluster.admin.split import SplitHook, check_not_split, record_split, split_checkpoint
+from durable_streams_cluster.admin.staging import (
+    StagingCleaner,
+    create_staging,
+    read_attempt,
+    read_restore_key,
+    write_attempt,
+)
+from durable_streams_cluster.common.errors import ConfigError, NewerBuildRequired, StorageError
 from durable_streams_cluster.common.limits import DiskPlan, Limits
 from durable_streams_cluster.raft import FEATURE_LEVEL
 from durable_streams_cluster.replica.unsafe_recovery import DataDirInfo
 from durable_streams_cluster.storage.ballast import stat_disk
-from durable_streams_cluster.storage.bucket import Bucket, check_access
+from durable_streams_cluster.storage.bucket import check_access
 from durable_streams_cluster.storage.data_dir import (
     CHECKPOINT_DIR,
     ERASED_FILE,
     METADATA_FILES,
     RESTORE_DIR,
     DataDir,
+    is_shard_data_dir,
     shard_data_dir,
     sync_directory,
     write_file_atomic,
 )
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
 from durable_streams_cluster.storage.io_errors import is_disk_full
+from durable_streams_cluster.storage.object_store import ObjectStoreBucket
+from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
+from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.objects import ObjectRow, PrefixClaim
 from durable_streams_cluster.streams.recovery import RestorePoint
 from durable_streams_common.fsync import full_fsync
 from durable_streams_proto.slots import SlotMap
 
-_KEY_FILE, _PREFIX_FILE, _DONE_FILE = "backup", "prefix", "done"
-"""Marker files in the staging directory.
-
-``_KEY_FILE`` holds the restore key: the backup ID, the shard, the node name and the bucket URL. An interrupted restore
-is resumed only if its key matches. ``_PREFIX_FILE`` holds the shard's new prefix in the bucket. ``_DONE_FILE`` exists
-once the files are ready to be moved into place.
-"""
+_DONE_FILE = "done"
+"""The file that marks a staging directory as ready to be moved into place. It lists the shard's lost objects."""
 _PARENT_DIR = "parent"
 """The subdirectory that holds a checkpoint while it is being split. It is in its last child's staging directory."""
 _IGNORED_ENTRIES = frozenset((RESTORE_DIR, "lock", "lost+found"))
@@ -69,11 +81,29 @@ _IGNORED_ENTRIES = frozenset((RESTORE_DIR, "lock", "lost+found"))
 _BAD_BACKUP_ADVICE = "Nothing was restored. Next step: restore another backup; see 'admin backup list'"
 
 
-class TargetBucket(NamedTuple):
-    """The bucket of the restored cluster."""
+class DamagedBackupError(RepositoryError):
+    """The backup lacks an intact copy of a file, so repeating the restore cannot help."""
 
-    url: str
-    bucket: Bucket
+
+class LostObjectsError(DamagedBackupError):
+    """Objects have no intact copy, and the operator has not accepted the loss of all of them."""
+
+    def __init__(self, lost: Sequence[LostObject]) -> None:
+        names = sorted({entry.name for entry in lost})
+        super().__init__(
+            f"neither the repository nor the bucket has an intact copy of {len(names)} objects. Nothing was restored. "
+            "Next step: pass a bucket that has them to --bucket, or accept the loss by adding "
+            f"--without-objects {' '.join(names)}"
+        )
+        self.lost = lost
+
+
+class RestoreResult(NamedTuple):
+    """The result of a complete restore."""
+
+    identities: list[StoredIdentity]
+    """The node's new identity in each restored shard."""
+    lost: list[LostObject]
 
 
 class Split(NamedTuple):
@@ -102,8 +132,9 @@ def restore(
     target: TargetBucket | None = None,
     *,
     split: Split | None = None,
-) -> list[StoredIdentity]:
-    """Restore ``backup`` into ``directory`` and return the node's new identity in each restored shard.
+    on_warning: Callable[[str], None],
+) -> RestoreResult:
+    """Restore ``backup`` into ``directory``.
 
     Args:
         repository: The backup repository.
@@ -111,14 +142,17 @@ def restore(
         directory: An empty directory, or one that holds an interrupted restore.
         node: The new node name. Defaults to the name of the node from which the first restored shard was backed up.
         randrange: Returns a random integer below its argument.
-        on_progress: Called with the number of additional bytes read from the repository, and their total.
+        on_progress: Called with the number of additional bytes that were restored, and their total.
         shard: The only shard to restore. By default, each of several shards gets a subdirectory, as with
             ``serve --shards``.
-        target: The bucket to which the backup's objects are uploaded.
+        target: The bucket of the new cluster.
         split: Set to increase the shard count. ``shard`` is then one of the new shards.
+        on_warning: Called if the remains of an abandoned restore cannot be deleted.
 
     Raises:
-        ConfigError: The directory contains other files, the backup has no such shard, or it needs a bucket.
+        ConfigError: The directory contains other files, or the backup has no such shard, needs a bucket, or is final
+            and has been split before.
+        LostObjectsError: Objects have no intact copy.
         NewerBuildRequired: The backup needs a higher feature level than this build supports.
         RepositoryError: A file of the backup is missing, corrupt or unreadable.
         StorageError: The directory is too small or not writable, or a store was corrupt when it was backed up.
@@ -136,16 +170,17 @@ def restore(
     elif has_objects(backup):
         raise ConfigError(
             f"backup {backup.id} contains objects from a bucket. Next step: pass the bucket of the new cluster with "
-            "--bucket URL. You can use the old cluster's bucket, because a restore does not change existing objects. "
-            "The split of a final backup needs that bucket"
+            "--bucket URL. The old cluster's bucket is the fastest choice, and the split of a final backup needs it"
         )
     shard_count = split.shard_count if split is not None else len(backup.shards)
     directories = _select_directories(directory, shard_count, shard)
     node = node or backup.shards[_parent_of(min(directories), shard_count, backup)].node
-    stager = _Stager(repository, backup, directories, node, randrange, on_progress, target, split)
-    with _locked(directory, directories):
+    cleaner = StagingCleaner(repository, ObjectStoreBucket, on_warning)
+    stager = _Stager(repository, backup, directories, node, randrange, on_progress, target, split, cleaner)
+    with _locked(directory, directories, cleaner):
         stager.stage_all()
-        return [_move_into_place(path) for path in directories.values()]
+        lost = [entry for path in directories.values() for entry in _read_lost_objects(path / RESTORE_DIR)]
+        return RestoreResult([_move_into_place(path) for path in directories.values()], lost)
 
 
 def _parent_of(shard: int, shard_count: int, backup: Manifest) -> int:
@@ -165,6 +200,8 @@ class _Stager:
     on_progress: ProgressCallback
     target: TargetBucket | None
     split: Split | None
+    cleaner: StagingCleaner
+    _lost: list[LostObject] = field(default_factory=list)
 
     def stage_all(self) -> None:
         """Stage every shard that an earlier attempt has not staged."""
@@ -173,8 +210,27 @@ class _Stager:
             return
         for path in self.directories.values():
             _check_empty(path)
+        try:
+            self._prepare()
+            self._stage_pending()
+        except (ConfigError, DamagedBackupError, OSError, StorageError):
+            # After any other error, such as an outage of the bucket or the repository, the next run resumes.
+            for shard in reversed([*self.directories]):
+                self.cleaner.discard(self._staging_dir(shard))
+            raise
+
+    def _prepare(self) -> None:
+        """Prepare the staging directories. Keep their files only if they belong to the same restore."""
+        url = self.target.url if self.target else ""
         for shard in reversed([*self.directories]):
-            _prepare_staging(self._staging_dir(shard), self._restore_key(shard))
+            staging_dir = self._staging_dir(shard)
+            if read_restore_key(staging_dir) != self._restore_key(shard):
+                self.cleaner.discard(staging_dir)
+                create_staging(staging_dir, self._restore_key(shard), url, self.randrange)
+        if self._predecessor:
+            check_not_split(self.repository, self.backup.id, self._shard_count, self._read_attempt_ids())
+
+    def _stage_pending(self) -> None:
         pending: dict[int, list[int]] = {}
         for shard in filterfalse(self._is_staged, self.directories):
             pending.setdefault(_parent_of(shard, self._shard_count, self.backup), []).append(shard)
@@ -182,6 +238,22 @@ class _Stager:
         total_bytes = sum(self._transfer_bytes(parent, len(shards)) for parent, shards in pending.items())
         for parent, shards in pending.items():
             self._stage(parent, shards, lambda count: self.on_progress(count, total_bytes))
+        if self._has_unaccepted_loss:
+            raise LostObjectsError(self._lost)
+
+    @property
+    def _has_unaccepted_loss(self) -> bool:
+        return self.target is not None and any(entry.name not in self.target.dispensable for entry in self._lost)
+
+    @cached_property
+    def _object_restorer(self) -> ObjectRestorer:
+        assert self.target is not None
+        # Writes are paused during the split of a final backup, which therefore downloads no object.
+        target = self.target._replace(verifies_content=False) if self._predecessor else self.target
+        return ObjectRestorer(self.repository, target, ObjectStoreBucket)
+
+    def _read_attempt_ids(self) -> dict[int, str]:
+        return {shard: read_attempt(self._staging_dir(shard)).id for shard in self.directories}
 
     @property
     def _shard_count(self) -> int:
@@ -200,7 +272,7 @@ class _Stager:
 
     def _is_staged(self, shard: int) -> bool:
         staging_dir = self._staging_dir(shard)
-        return (staging_dir / _DONE_FILE).exists() and _read_restore_key(staging_dir) == self._restore_key(shard)
+        return (staging_dir / _DONE_FILE).exists() and read_restore_key(staging_dir) == self._restore_key(shard)
 
     def _store_files(self, parent: int) -> list[StoredFile]:
         return [file for file in self.backup.shards[parent].files if not file.path.startswith(OBJECTS_DIR)]
@@ -210,7 +282,7 @@ class _Stager:
 
     def _transfer_bytes(self, parent: int, child_count: int) -> int:
         object_bytes = self.backup.shards[parent].size - self._store_bytes(parent)
-        return self._store_bytes(parent) + (0 if self._predecessor else child_count * object_bytes)
+        return self._store_bytes(parent) + child_count * object_bytes
 
     def _check_space(self, pending: Mapping[int, Sequence[int]]) -> None:
         """Raise StorageError unless the pending shards fit on the disk, with the reserve that a node needs."""
@@ -242,36 +314,50 @@ class _Stager:
             _download(self.repository, file, source / file.path, on_progress)
         report = _inspect_checkpoint(source)
         if self.split is None:
-            self._recover(report, on_progress)
+            self._recover(shards[0], report, on_progress)
             return
         if self._predecessor and self.target is not None:
-            asyncio.run(_check_objects_exist(self.target, report.objects))
+            asyncio.run(_check_old_bucket(self.target, report.objects))
         slots = SlotMap.even(self._shard_count)
         next_stream_id = max(part.next_stream_id for part in self.backup.shards)
         for shard in shards:
             staging_dir = self._staging_dir(shard)
             on_copy = partial(self.split.on_copy, shard)
             split_checkpoint(source, staging_dir, slots, shard, next_stream_id, self.split.hooks, on_copy)
-            self._recover(_inspect_checkpoint(staging_dir), on_progress)
+            self._recover(shard, _inspect_checkpoint(staging_dir), on_progress)
             (staging_dir / "ballast").unlink(missing_ok=True)  # The next shard needs the space.
         shutil.rmtree(source)
 
-    def _recover(self, report: DataDirInfo, on_progress: Callable[[int], None]) -> None:
-        """Upload the objects of a staged store, and make it a new cluster that reuses no later offset."""
-        staging_dir, claim = Path(report.directory), None
+    def _recover(self, shard: int, report: DataDirInfo, on_progress: Callable[[int], None]) -> None:
+        """Restore the objects of a staged store, and make it a new cluster that reuses no later offset."""
+        staging_dir = self._staging_dir(shard)
+        claim = None
+        objects = RestoredObjects([], [])
         if self.target is not None:
-            claim = PrefixClaim(_choose_prefix(staging_dir, self.randrange), self.target.url)
+            claim = PrefixClaim(read_attempt(staging_dir).prefix, self.target.url)
             if not self._predecessor:  # Only a sealed deployment never deletes its objects.
-                copies = (replace(row, prefix=claim.prefix) for row in report.objects)
-                asyncio.run(_upload_objects(self.repository, self.target.bucket, copies, on_progress))
+                asyncio.run(_protect_old_prefixes(self.target, staging_dir, report.objects))
+            with contextlib.closing(ReadOnlyStore.open(staging_dir)) as kv:
+                objects = asyncio.run(self._object_restorer.restore(StreamReader(kv), claim.prefix, on_progress))
+        self._lost.extend(objects.lost)
+        if self._has_unaccepted_loss:
+            return  # The remaining shards are still examined, so that one error names all lost objects.
         point = RestorePoint(
             backup_id=self.backup.id,
             generation_floor=max(part.generation_floor for part in self.backup.shards),
             predecessor=self._predecessor,
         )
-        recover(report, self.randrange, self.node, point, claim)
+        recover(report, self.randrange, self.node, point, claim, objects.rows)
         write_file_atomic(staging_dir / ERASED_FILE, b"")  # The time of the last erasure cycle is unknown.
-        write_file_atomic(staging_dir / _DONE_FILE, b"")
+        if self._predecessor and shard == max(self.directories):
+            record_split(self.repository, self.backup.id, self._shard_count, self._read_attempt_ids())
+        write_file_atomic(staging_dir / _DONE_FILE, msgspec.json.encode(objects.lost))
+
+
+def _read_lost_objects(staging_dir: Path) -> list[LostObject]:
+    if not staging_dir.exists():  # An interrupted restore has moved the shard into place.
+        return []
+    return msgspec.json.decode((staging_dir / _DONE_FILE).read_bytes(), type=list[LostObject])
 
 
 def _inspect_checkpoint(path: Path) -> DataDirInfo:
@@ -283,16 +369,24 @@ def _inspect_checkpoint(path: Path) -> DataDirInfo:
     return report
 
 
-async def _check_objects_exist(target: TargetBucket, rows: Sequence[ObjectRow]) -> None:
-    """Raise ConfigError unless the bucket lists all the objects. None of them is downloaded."""
-    missing = {row.path for row in rows}
-    for prefix in {row.prefix for row in rows}:
-        missing.difference_update(await target.bucket.list_paths(prefix))
-    if missing:
+async def _check_old_bucket(target: TargetBucket, rows: Sequence[ObjectRow]) -> None:
+    """Raise ConfigError if the bucket has nothing under the prefixes of the objects."""
+    if rows and not await list_prefixes(target.bucket, rows):
         raise ConfigError(
-            f"the new shards must read the old objects in place, but {target.url} lacks {min(missing)}. Next step: "
-            "pass the bucket of the old deployment. If its objects are gone, restore without --split-into"
+            f"the new shards must read the old objects in place, but {target.url} lacks {rows[0].prefix}. Next step: "
+            "pass the bucket of the old deployment. If its objects are gone, run admin repair-bucket first"
         )
+
+
+async def _protect_old_prefixes(target: TargetBucket, staging_dir: Path, rows: Sequence[ObjectRow]) -> None:
+    """Keep the original, which may still run or be restarted, from deleting the objects that are in the bucket."""
+    attempt = read_attempt(staging_dir)
+    listed = await list_prefixes(target.bucket, rows)
+    old_prefixes = {row.prefix for row in rows if row.path in listed} - {attempt.prefix}
+    markers = {marker_path(prefix, attempt.id) for prefix in old_prefixes}
+    write_attempt(staging_dir, replace(attempt, markers=tuple(sorted({*attempt.markers, *markers}))))
+    for path in markers:
+        await target.bucket.put(path, b"")
 
 
 def _select_directories(directory: Path, count: int, shard: int | None) -> dict[int, Path]:
@@ -307,14 +401,25 @@ def _select_directories(directory: Path, count: int, shard: int | None) -> dict[
 
 
 @contextlib.contextmanager
-def _locked(root: Path, directories: Mapping[int, Path]) -> Iterator[None]:
+def _locked(root: Path, directories: Mapping[int, Path], cleaner: StagingCleaner) -> Iterator[None]:
     """Lock the data directories, which are ``root`` or all of its entries, and convert OSError to StorageError."""
     try:
-        if root not in directories.values() and root.exists():
-            _check_empty(root, [path.name for path in directories.values()])
+        if root.is_dir():
+            _discard_other_layout(root, directories.values(), cleaner)
+            if root not in directories.values():
+                _check_empty(root, [path.name for path in directories.values()])
+        is_new_root = not root.exists()
         with contextlib.ExitStack() as locks:
+            if is_new_root:
+                locks.callback(_remove_if_empty, root)
             for path in directories.values():
+                is_new = not path.exists()
+                has_lock_file = (path / "lock").exists()
                 locks.callback(DataDir.lock(path).close)
+                if is_new:
+                    locks.callback(_remove_if_empty, path)
+                if not has_lock_file:
+                    locks.callback(_remove_unused_lock_file, path)
             yield
     except (OSError, StorageError) as error:
         if is_disk_full(error):  # The store's own advice is meant for a running node.
@@ -324,32 +429,46 @@ def _locked(root: Path, directories: Mapping[int, Path]) -> Iterator[None]:
         raise StorageError(f"cannot write to {root}: {error}") from error
 
 
+def _remove_unused_lock_file(directory: Path) -> None:
+    """Remove the lock file of a locked directory that holds neither a store nor a restore."""
+    if not (directory / "db").exists() and not (directory / RESTORE_DIR).exists():
+        (directory / "lock").unlink()
+
+
+def _remove_if_empty(directory: Path) -> None:
+    with contextlib.suppress(OSError):
+        directory.rmdir()
+
+
+def _discard_other_layout(root: Path, directories: Collection[Path], cleaner: StagingCleaner) -> None:
+    """Delete the remains of an interrupted restore with another shard count, unless ``root`` has any other files."""
+    abandoned = [path for path in root.iterdir() if is_shard_data_dir(path) and path not in directories]
+    if _list_unexpected(root, [path.name for path in (*abandoned, *directories)]):
+        return
+    if any(map(_list_unexpected, abandoned)):
+        return
+    if root not in directories and (root / RESTORE_DIR).exists():
+        abandoned.append(root)
+    # Begin with the last shard, whose state is that of the whole restore.
+    for path in sorted(abandoned, key=lambda path: (len(path.name), path.name), reverse=True):
+        with contextlib.closing(DataDir.lock(path)):
+            cleaner.discard(path / RESTORE_DIR)
+            _remove_unused_lock_file(path)
+        if path != root:
+            _remove_if_empty(path)
+
+
+def _list_unexpected(directory: Path, expected: Collection[str] = ()) -> list[str]:
+    return sorted({entry.name for entry in directory.iterdir()} - _IGNORED_ENTRIES - {*expected})
+
+
 def _check_empty(directory: Path, already_moved: Collection[str] = ()) -> None:
     """Raise ConfigError if the directory contains anything but the entries that this restore has moved there."""
-    if unexpected := sorted({entry.name for entry in directory.iterdir()} - _IGNORED_ENTRIES - {*already_moved}):
+    if unexpected := _list_unexpected(directory, already_moved):
         raise ConfigError(
             f"cannot restore into {directory}: the directory is not empty (it contains {', '.join(unexpected[:3])}). "
             "Next step: choose an empty directory. If a restore into this one has completed, start the node instead"
         )
-
-
-def _read_restore_key(staging_dir: Path) -> str:
-    """Return the restore key from ``_KEY_FILE``, or an empty string if there is no restore to resume."""
-    try:
-        return (staging_dir / _KEY_FILE).read_text()
-    except FileNotFoundError:
-        return ""
-
-
-def _prepare_staging(staging_dir: Path, restore_key: str) -> None:
-    """Prepare the staging directory. Keep its files only if they belong to the same restore."""
-    if _read_restore_key(staging_dir) == restore_key:
-        return
-    # Remove _KEY_FILE first, so that an interrupted deletion does not leave files that look resumable.
-    (staging_dir / _KEY_FILE).unlink(missing_ok=True)
-    shutil.rmtree(staging_dir, ignore_errors=True)
-    staging_dir.mkdir()
-    write_file_atomic(staging_dir / _KEY_FILE, restore_key.encode())
 
 
 def _download(repository: Repository, file: StoredFile, path: Path, on_progress: Callable[[int], None]) -> None:
@@ -365,43 +484,11 @@ def _download(repository: Repository, file: StoredFile, path: Path, on_progress:
             target.flush()
             full_fsync(target.fileno())
     except FileNotFoundError:
-        raise RepositoryError(f"{file.path} is missing from this backup. {_BAD_BACKUP_ADVICE}") from None
+        raise DamagedBackupError(f"{file.path} is missing from this backup. {_BAD_BACKUP_ADVICE}") from None
     with partial_path.open("rb") as written:
         if compute_sha256(written, on_progress) != file.sha256:
-            raise RepositoryError(f"{file.path} is corrupt in this backup: checksum mismatch. {_BAD_BACKUP_ADVICE}")
+            raise DamagedBackupError(f"{file.path} is corrupt in this backup: checksum mismatch. {_BAD_BACKUP_ADVICE}")
     partial_path.rename(path)
-
-
-def _choose_prefix(staging_dir: Path, randrange: Callable[[int], int]) -> str:
-    """Return a new prefix, or that of the interrupted restore, so that its uploads are neither repeated nor leaked."""
-    if not (path := staging_dir / _PREFIX_FILE).exists():
-        rng = Random(randrange(2**128))  # noqa: S311 (a prefix must be unique, but is not secret)
-        write_file_atomic(path, generate_prefix(rng).encode())
-    return path.read_text()
-
-
-async def _upload_objects(
-    repository: Repository, bucket: Bucket, rows: Iterable[ObjectRow], on_progress: Callable[[int], None]
-) -> None:
-    """Copy each object from the repository to its row's path, unless it is there already, and read it back."""
-    for row in rows:
-        if not await is_object_intact(bucket, row):
-            await bucket.put(row.path, _read_object(repository, row))
-            if not await is_object_intact(bucket, row):
-                raise Unavailable(f"the bucket returned damaged content for {row.path}. Next step: run this again")
-        on_progress(row.size)
-
-
-def _read_object(repository: Repository, row: ObjectRow) -> bytes:
-    name = OBJECTS_DIR + row.name
-    try:
-        with repository.open(f"{FILES}/{row.sha256.hex()}") as file:
-            content = file.read()
-    except FileNotFoundError:
-        raise RepositoryError(f"{name} is missing from this backup. {_BAD_BACKUP_ADVICE}") from None
-    if hashlib.sha256(content).digest() != row.sha256:
-        raise RepositoryError(f"{name} is corrupt in this backup: checksum mismatch. {_BAD_BACKUP_ADVICE}")
-    return content
 
 
 def _move_into_place(directory: Path) -> StoredIdentity:

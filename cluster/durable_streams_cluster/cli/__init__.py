@@ -2,7 +2,7 @@
 
 - ``main``: adds the commands to the ``durable-streams`` tree, through an entry point.
 - ``serve``, ``gateway``, ``check`` (``config check``), ``devcluster`` (``cluster up``), ``secure``, ``recover``,
-  ``restore`` (with ``admin verify``): the commands.
+  ``restore`` (with ``admin verify``), ``repair_bucket``: the commands.
 - ``settings``: the setting flags, and loading a configuration from all sources.
 - ``process``: signals, exit codes, the ready line and the open-file limit.
 - ``supervisor``: starts and stops child processes, for ``workers`` and ``devcluster``.

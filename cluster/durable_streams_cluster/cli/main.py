@@ -30,6 +30,7 @@ def register(root: CommandParser) -> None:
 def _add_offline_commands(admin: CommandParser) -> None:
     admin.add_command("restore", "offline: restore a data directory from a backup", _lazy("restore"))
     admin.add_command("verify", "offline: check a data directory for corruption", _lazy("restore", "configure_verify"))
+    admin.add_command("repair-bucket", "put lost objects back into the bucket from a backup", _lazy("repair_bucket"))
     admin.add_command("recover", "offline: recover from a permanent loss of quorum", _lazy("recover"))
 
 

@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import contextlib
 import json
 import os
 import sys
@@ -21,8 +22,10 @@ from durable_streams_client.cli.common import add_connection_options, add_output
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.errors import AdminError, RepositoryError
+from durable_streams_cluster.admin.checkpoint import OBJECTS_DIR
+from durable_streams_cluster.admin.objects import LostObject, TargetBucket
 from durable_streams_cluster.admin.offline import inspect_data_dir, is_object_intact
-from durable_streams_cluster.admin.restore import Split, TargetBucket, has_objects, restore
+from durable_streams_cluster.admin.restore import LostObjectsError, Split, has_objects, restore
 from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, reports_config_errors
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, StorageError, Unavailable
 from durable_streams_cluster.config.node import parse_bucket, parse_node
@@ -34,20 +37,24 @@ from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.telemetry import logs
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_proto.slots import MAX_SHARDS
+from durable_streams_proto.topology import deployment_of
 from durable_streams_proto.v1.admin_pb2 import StatusResponse
+from durable_streams_proto.v1.streams_pb2 import TopologyResponse
 
 _RESTORE = """\
 Restore a backup into an empty directory. The result is the only member of a new cluster with a new ID: start it, and
-let other nodes join with empty directories. No running node is affected.
+let other nodes join with empty directories.
 
 It restores all shards into the layout of serve --shards N, or one shard with --shard. All shards of a deployment must
 be restored from the same backup.
 
-If the cluster kept old data in a bucket, the backup contains it. The restore uploads it to --bucket under a new prefix.
+If the cluster kept old data in a bucket, the backup contains it. The restore uploads only the objects that --bucket
+does not have intact. The new cluster reads the others in place, and copies them in the background. If the old cluster
+still uses that bucket, it also copies its objects to a new prefix, so give a test restore another bucket.
 
 --split-into adds shards. If the backup was taken with --final, the result continues the old deployment: running clients
 accept it, it reads the bucket in place, and it is read-only until you run admin read-only off. The command asks the old
-deployment at --target whether it is still sealed.
+deployment at --target whether it is still sealed. A final backup can be split only once.
 """
 _RESTORE_EPILOG = """\
 REPOSITORY is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after
@@ -92,6 +99,16 @@ def configure(parser: CommandParser) -> None:
     parser.add_argument("--split-into", metavar="N", type=int, help="create N shards, a multiple of the backup's count")
     parser.add_argument("--shard", metavar="K", type=int, help="restore only shard K, into DIR itself (default: all)")
     _add_bucket_option(parser, "the bucket of the new cluster")
+    parser.add_argument(
+        "--trust-bucket", action="store_true", help="do not download and check the objects that the bucket lists"
+    )
+    parser.add_argument(
+        "--without-objects",
+        metavar="NAME",
+        nargs="+",
+        action="extend",
+        help="continue if these objects have no intact copy, and list the affected streams",
+    )
     add_output_option(parser)
     add_connection_options(parser, grpc_only=True, timeout_s=10)
 
@@ -118,6 +135,9 @@ def _run(
         return action(options)
     except DataDirLocked as error:
         raise ConfigError(f"{error}. Next step: stop that node") from error
+    except LostObjectsError as error:
+        _print_lost_objects(error.lost)
+        return report(str(error), EXIT_FAULT)
     except (RepositoryError, StorageError, Unavailable, ValueError) as error:
         return report(str(error), EXIT_FAULT)
 
@@ -135,7 +155,7 @@ def _restore(options: argparse.Namespace) -> int:
         if split is None and backup.is_final:
             _warn("without --split-into, the result is a separate deployment, and running clients refuse it")
         url = options.bucket if has_objects(backup) else None
-        identity, *_ = restore(
+        result = restore(
             repository,
             backup,
             Path(options.directory),
@@ -143,9 +163,14 @@ def _restore(options: argparse.Namespace) -> int:
             SystemRandom().randrange,
             bar.advance,
             options.shard,
-            TargetBucket(url, open_bucket(url, Metrics())) if url else None,
+            _open_target(url, backup, options) if url else None,
             split=split,
+            on_warning=_warn,
         )
+    identity = result.identities[0]
+    if result.lost:
+        _print_lost_objects(result.lost)
+        _warn("reads of the lost data get 424, and backups can fail, until you delete these streams")
     shard_count, is_final = options.split_into or len(backup.shards), split is not None and backup.is_final
     if options.output == "json":
         document = {
@@ -155,13 +180,16 @@ def _restore(options: argparse.Namespace) -> int:
             "cluster": identity.cluster,
             "shards": shard_count,
             "read_only": is_final,
+            "lost_objects": [entry._asdict() for entry in result.lost],
         }
         sys.stdout.write(json.dumps(document, indent=2) + "\n")
         return EXIT_OK
     steps = _describe_start(backup, identity, shard_count, options.shard)
     if url:
-        prefix = "the old deployment's prefix for now" if is_final else "a new prefix"
-        steps += f"\nIts old data is in the bucket, under {prefix}. Start every node with --bucket {url}."
+        steps += (
+            f"\nIts old data is in the bucket. Start every node with --bucket {url}.\n"
+            "Keep the old cluster's objects in that bucket until admin status shows no inherited objects."
+        )
     sys.stdout.write(
         f"Restored backup {backup.id} of cluster {backup.cluster}, taken at {backup.taken_at}, to "
         f"{options.directory}.\n{steps}\n"
@@ -169,6 +197,22 @@ def _restore(options: argparse.Namespace) -> int:
         f"{_SWITCH_ADVICE if is_final else _WEBHOOK_ADVICE}\n"
     )
     return EXIT_OK
+
+
+def _open_target(url: str, backup: Manifest, options: argparse.Namespace) -> TargetBucket:
+    names = {name.rpartition("/")[2] for name in options.without_objects or ()}
+    if unknown := names - {file.path.removeprefix(OBJECTS_DIR) for file in backup.files}:
+        raise ConfigError(
+            f"backup {backup.id} has no object {min(unknown)}. Next step: omit --without-objects, so that the restore "
+            "names the lost objects"
+        )
+    return TargetBucket(url, open_bucket(url, Metrics()), verifies_content=not options.trust_bucket, dispensable=names)
+
+
+def _print_lost_objects(lost: Sequence[LostObject]) -> None:
+    for entry in lost:
+        sys.stderr.write(f"Object {entry.name} is lost. These streams, and any forks on other shards, lose data:\n")
+        sys.stderr.write("".join(f"  {logs.escape(path)}\n" for path in entry.streams))
 
 
 def _describe_start(backup: Manifest, identity: StoredIdentity, shard_count: int, shard: int | None) -> str:
@@ -216,10 +260,17 @@ def _check_current(repository: Repository, backup: Manifest, options: argparse.N
     advice = "Next step: split a new final backup of the current deployment, or restore without --split-into"
     if newer := operations.find_superseding(backup, operations.list_backups(repository).backups):
         raise ConfigError(f"the final backup {backup.id} is outdated, because {newer.id} has newer data. {advice}")
-    try:
-        status = asyncio.run(Admin(options.target, options.timeout, options.token, options.tls).status())
-    except AdminError:
-        status = StatusResponse()
+    admin = Admin(options.target, options.timeout, options.token, options.tls)
+    status = StatusResponse()
+    topology = TopologyResponse()
+    with contextlib.suppress(AdminError):
+        status = asyncio.run(admin.status())
+        topology = asyncio.run(admin.topology())
+    if topology.origin == backup.origin and deployment_of(topology) not in ("", backup.cluster):
+        raise ConfigError(
+            f"the final backup {backup.id} is outdated, because --target reaches {deployment_of(topology)}, which a "
+            f"split of the same deployment has created. {advice}"
+        )
     if status.cluster != backup.cluster:
         _warn("--target does not reach the old deployment. Make sure that it has not been unsealed since this backup")
     elif not is_sealed(status):

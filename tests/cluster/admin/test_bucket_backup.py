@@ -1,10 +1,12 @@
 """Backup, restore, verification and unsafe recovery of a node that keeps old data in a directory bucket."""
 
+import hashlib
+import json
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from random import Random, SystemRandom
 from unittest import mock
@@ -15,8 +17,10 @@ import pytest
 from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_client.cli import main
+from durable_streams_cluster.admin import objects as objects_module
+from durable_streams_cluster.admin.objects import TargetBucket
 from durable_streams_cluster.admin.offline import inspect_data_dir
-from durable_streams_cluster.admin.restore import TargetBucket, restore
+from durable_streams_cluster.admin.restore import restore
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.storage.object_store import ObjectStoreBucket
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
@@ -56,6 +60,13 @@ class Deployment:
     def objects(self) -> list[Path]:
         """Return the objects in the bucket, except for heartbeats."""
         return list_objects(self.bucket)
+
+    def copy_of(self, path: Path) -> Path:
+        """Return the repository's copy of an intact object."""
+        return self.repository / "files" / hashlib.sha256(path.read_bytes()).hexdigest()
+
+    def restore(self, data: Path, *options: object) -> int:
+        return admin("restore", self.repository, data, "--bucket", self.bucket, *options)
 
 
 def create_node(folder: Path, bucket: Path) -> Server:
@@ -134,15 +145,31 @@ def test_cluster_restored_into_same_bucket_never_deletes_objects_of_original(
     objects = original.objects()
     assert admin("restore", original.repository, tmp_path / "data", "--bucket", original.bucket) == 0
     assert f"Start every node with --bucket {original.bucket}." in capsys.readouterr().out
-    copies = set(original.objects()) - set(objects)
+    assert original.objects() == objects, "nothing is uploaded"
     with running(create_node(tmp_path, original.bucket)) as restored:
         assert read_streams(restored) == STREAMS
-        wait_until(lambda: gauge(restored, "sweep_age_seconds") < 60, "no sweep has completed")
-        assert set(original.objects()) == {*objects, *copies}, "the node keeps the prefix that the restore has claimed"
+        wait_until(lambda: gauge(restored, "inherited_objects") == 0, "the objects were not copied")
         delete_streams_and_await_sweep(restored, original, objects)
     assert original.objects() == objects
     with running(original.node) as node:
         assert read_streams(node) == STREAMS
+
+
+@pytest.mark.nightly(part="bucket")
+def test_original_deletes_no_object_that_restored_cluster_reads_in_place(original: Deployment, tmp_path: Path) -> None:
+    objects = original.objects()
+    assert original.restore(tmp_path / "data") == 0
+    with running(original.node) as node:
+        for name in STREAMS:
+            httpx.delete(node.stream(name)).raise_for_status()
+        wait_until(lambda: gauge(node, "objects") == 0, "the objects were not retired")
+        httpx.put(node.stream("later"), content=STREAMS["first"]).raise_for_status()
+        wait_until(lambda: gauge(node, "objects") == 1, "the later stream was not offloaded")
+        (later,) = set(original.objects()) - set(objects)
+        httpx.delete(node.stream("later")).raise_for_status()
+        wait_until(lambda: not later.exists(), "the later object was not deleted")
+    with running(create_node(tmp_path, original.bucket)) as restored:
+        assert read_streams(restored) == STREAMS
 
 
 def test_restores_without_original_bucket_and_copies_no_object_twice(original: Deployment, tmp_path: Path) -> None:
@@ -185,19 +212,98 @@ def test_restore_requires_usable_bucket_before_it_writes_anything(
     assert not (tmp_path / "data").exists()
 
 
-def test_reports_object_that_is_corrupt_or_missing_in_repository(
+@pytest.mark.parametrize("damage", [flip_last_byte, Path.unlink])
+def test_takes_each_object_from_its_intact_copy(
+    original: Deployment, tmp_path: Path, capsys: Capture, damage: Callable[[Path], None]
+) -> None:
+    first, second = original.objects()
+    damage(original.copy_of(first))
+    damage(second)
+    assert admin("backup", "verify", original.repository) == 1
+    assert f"objects/{first.name} of" in capsys.readouterr().err
+    assert original.restore(tmp_path / "data") == 0
+    rows = inspect_data_dir(tmp_path / "data").objects
+    assert [row.prefix == first.parent.name for row in rows] == [True, False]
+    assert admin("verify", tmp_path / "data", "--bucket", original.bucket) == 0
+
+    (bucket := tmp_path / "bucket").mkdir()
+    assert original.restore(tmp_path / "elsewhere", "--bucket", bucket) == 0
+    assert admin("verify", tmp_path / "elsewhere", "--bucket", bucket) == 0
+
+
+def test_trusted_bucket_is_only_listed(original: Deployment, tmp_path: Path) -> None:
+    with mock.patch.object(objects_module, "is_object_intact", side_effect=AssertionError):
+        assert original.restore(tmp_path / "data", "--trust-bucket") == 0
+
+
+def test_restores_without_lost_object_only_if_it_is_named(
     original: Deployment, tmp_path: Path, capsys: Capture
 ) -> None:
-    (backup,) = operations.list_backups(FileRepository(original.repository)).backups
-    file = next(file for file in backup.files if file.path.startswith("objects/"))
-    objects = original.objects()
-    for damage, problem in ((flip_last_byte, "is corrupt"), (Path.unlink, "is missing")):
-        damage(original.repository / "files" / file.sha256)
-        assert admin("backup", "verify", original.repository) == 1
-        assert f"{file.path} of {backup.id} {problem}" in capsys.readouterr().err
-        assert admin("restore", original.repository, tmp_path / "data", "--bucket", original.bucket) == 1
-        assert f"{file.path} {problem}" in capsys.readouterr().err
-        assert original.objects() == objects
+    first, second = original.objects()
+    flip_last_byte(original.copy_of(second))
+    second.unlink()
+    files = set(original.bucket.glob("objects-*/*"))
+    data = tmp_path / "data"
+    for options in ((), ("--without-objects", first.name)):
+        assert original.restore(data, *options) == 1
+        error = capsys.readouterr().err
+        assert "\n  second\n" in error
+        assert f"--without-objects {second.name}" in error
+        assert not data.exists()
+        assert set(original.bucket.glob("objects-*/*")) == files
+    assert original.restore(data, "--without-objects", "typo") == 2
+    assert original.restore(data, "--without-objects", second.name, "-o", "json") == 0
+    assert json.loads(capsys.readouterr().out)["lost_objects"] == [{"name": second.name, "streams": ["second"]}]
+
+
+@pytest.mark.nightly(part="bucket")
+def test_cluster_without_lost_object_serves_other_streams_and_can_be_backed_up(
+    original: Deployment, tmp_path: Path, capsys: Capture
+) -> None:
+    with running(original.node) as node:
+        headers = {"stream-forked-from": httpx.URL(node.stream("second")).path}
+        httpx.put(node.stream("fork"), headers=headers).raise_for_status()
+        assert back_up(node, original.repository) == 0
+    _, second = original.objects()
+    original.copy_of(second).unlink()
+    second.unlink()
+    assert original.restore(tmp_path / "data", "--without-objects", second.name) == 0
+    assert "\n  fork\n  second\n" in capsys.readouterr().err
+    with running(create_node(tmp_path, original.bucket)) as restored:
+        assert read_streams(restored)["first"] == STREAMS["first"]
+        assert httpx.get(restored.stream("second"), params={"offset": "-1"}).status_code == 424
+        for name in ("fork", "second"):
+            httpx.delete(restored.stream(name)).raise_for_status()
+        wait_until(lambda: back_up(restored, original.repository) == 0, "the lost object was not retired")
+
+
+def test_deletes_uploads_of_interrupted_restore_that_is_not_resumed(original: Deployment, tmp_path: Path) -> None:
+    (bucket := tmp_path / "bucket").mkdir()
+    with mock.patch("durable_streams_cluster.admin.restore.recover", side_effect=Unavailable("interrupted")):
+        assert original.restore(tmp_path / "data", "--bucket", bucket) == 1
+    assert len(list_objects(bucket)) == 2
+    assert original.restore(tmp_path / "data") == 0
+    assert not list_objects(bucket)
+
+
+def test_repairs_bucket_of_running_node(original: Deployment, tmp_path: Path, capsys: Capture) -> None:
+    """The node is a restored one, so that its objects are under two prefixes."""
+    original.objects()[1].unlink()
+    assert original.restore(tmp_path / "data") == 0
+    damaged, missing = (original.bucket / row.path for row in inspect_data_dir(tmp_path / "data").objects)
+    copy = original.copy_of(missing)
+    damaged.write_bytes(bytes(damaged.stat().st_size))
+    missing.unlink()
+    hidden = copy.rename(tmp_path / "hidden")
+    with running(Server(tmp_path, bucket=str(original.bucket))) as node:
+        command = "repair-bucket", original.repository, "--target", f"{LOOPBACK}:{node.ports['grpc']}"
+        assert admin(*command) == 1
+        output = capsys.readouterr().out
+        assert f"{damaged.name}: repaired" in output
+        assert f"{missing.name}: no intact copy" in output
+        hidden.rename(copy)
+        assert admin(*command) == 0
+        assert read_streams(node) == STREAMS
 
 
 class DamagingBucket(ObjectStoreBucket):
@@ -214,15 +320,19 @@ class DamagingBucket(ObjectStoreBucket):
         await super().put(path, content)
 
 
-def test_failed_upload_resumes_under_same_prefix(original: Deployment, tmp_path: Path) -> None:
+def test_failed_upload_resumes_under_same_prefix(
+    original: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(objects_module, "CONCURRENT_TRANSFERS", 1)
     repository, bucket, data = FileRepository(original.repository), DamagingBucket(str(tmp_path)), tmp_path / "data"
     (backup,), progress = operations.list_backups(repository).backups, list[int]()
     target = TargetBucket(str(tmp_path), bucket)
-    with pytest.raises(Unavailable, match="the bucket returned damaged content"):
-        restore(repository, backup, data, None, SystemRandom().randrange, lambda *_: None, None, target)
-    (identity,) = restore(
-        repository, backup, data, None, SystemRandom().randrange, lambda count, _: progress.append(count), None, target
+    run = partial(
+        restore, repository, backup, data, None, SystemRandom().randrange, target=target, on_warning=pytest.fail
     )
+    with pytest.raises(Unavailable, match="the bucket returned damaged content"):
+        run(lambda *_: None)
+    (identity,) = run(lambda count, _: progress.append(count)).identities
     first, second = (row.path for row in inspect_data_dir(data).objects)
     assert bucket.uploaded == [first, second, second]
     assert sum(progress) == backup.size

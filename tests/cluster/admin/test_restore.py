@@ -75,7 +75,8 @@ def restore_backup(
         node,
         fake_randrange(),
         lambda *_: None,
-    )
+        on_warning=pytest.fail,
+    ).identities
     return identity.cluster
 
 
@@ -212,7 +213,7 @@ def test_resumes_only_with_same_backup_and_node_name(
             restore_backup(backups, tmp_path / "mixed", first)
     # Interrupt a different restore while it deletes the first one's files. The leftovers must not be resumed.
     with monkeypatch.context() as patch:
-        patch.setattr("durable_streams_cluster.admin.restore.shutil.rmtree", lambda *_, **__: 1 / 0)
+        patch.setattr("durable_streams_cluster.admin.staging.shutil.rmtree", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             restore_backup(backups, tmp_path / "mixed", second)
     largest = max((tmp_path / "mixed").rglob("*.sst"), key=lambda file: file.stat().st_size)
@@ -243,7 +244,14 @@ def test_rejects_corrupt_or_missing_file(backups: FileRepository, tmp_path: Path
     repository.delete(f"files/{largest.sha256}")
     with pytest.raises(RepositoryError, match=f"{largest.path} is missing from this backup"):
         restore_backup(repository, tmp_path / "data", backup)
-    assert not (tmp_path / "data" / "db").exists()
+    assert not (tmp_path / "data").exists()
+
+
+def test_refusal_leaves_nothing_in_directory_with_other_files(backups: FileRepository, tmp_path: Path) -> None:
+    (tmp_path / "notes").write_text("")
+    with pytest.raises(ConfigError, match="it contains notes"):
+        restore_backup(backups, tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["notes"]
 
 
 def test_rejects_backup_from_newer_build(backups: FileRepository, tmp_path: Path) -> None:

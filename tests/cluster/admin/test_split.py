@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
+from unittest import mock
 
 import httpx
 import pytest
@@ -46,7 +47,7 @@ class Backups(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
+def template(tmp_path_factory: pytest.TempPathFactory) -> Backups:
     folder = tmp_path_factory.mktemp("original")
     repository, bucket = folder / "repository", folder / "bucket"
     bucket.mkdir()
@@ -61,6 +62,17 @@ def backups(tmp_path_factory: pytest.TempPathFactory) -> Backups:
         assert admin("backup", "create", repository, "--final", *target) == 0
     ordinary, outdated, *_ = operations.list_backups(FileRepository(repository)).backups
     return Backups(repository, bucket, ordinary.id, outdated.id)
+
+
+@pytest.fixture
+def backups(template: Backups) -> Backups:
+    """The backups, none of which has been split."""
+    forget_splits(template)
+    return template
+
+
+def forget_splits(backups: Backups) -> None:
+    shutil.rmtree(backups.repository / split.SPLITS, ignore_errors=True)
 
 
 def read_shards(directory: Path) -> Iterator[StreamReader]:
@@ -108,6 +120,7 @@ def test_rejects_final_backup_after_unsealing_or_succession(tmp_path: Path) -> N
         assert "its deployment was unsealed" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
         operator.stop()
         operator.start("data-2", 2)
+        assert "--target reaches" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
         operator.admin("backup", "create", repository)
         assert "has newer data" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
 
@@ -162,7 +175,41 @@ def test_can_be_repeated_after_interruption_at_any_step(
         assert sum(view.group_state().streams for view in read_shards(data)) == len(PATHS)
         assert not list(data.rglob("parent"))
         shutil.rmtree(data)
+        forget_splits(backups)
     assert step_count > 6
+
+
+@pytest.mark.parametrize("options", [(), ("--shard", 1), ("--split-into", 4, "--shard", 3)])
+def test_rejects_second_split_of_final_backup(
+    backups: Backups, tmp_path: Path, capsys: Capture, options: tuple[object, ...]
+) -> None:
+    assert backups.split(tmp_path / "first", "--shard", 1) == 0
+    assert backups.split(tmp_path / "second", *options) == 2
+    assert "has already been split (shard 1 of 2)" in capsys.readouterr().err
+    assert not (tmp_path / "second").exists()
+
+
+def test_rejects_split_that_another_one_overtakes(
+    backups: Backups, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(restore, "check_not_split", lambda *_: None)  # Both pass the check at their start.
+        assert backups.split(tmp_path / "first") == 0
+        records = set((backups.repository / split.SPLITS).iterdir())
+        assert backups.split(tmp_path / "second") == 2
+    assert set((backups.repository / split.SPLITS).iterdir()) == records
+    assert not (tmp_path / "second").exists()
+
+
+def test_replaces_interrupted_split_with_another_shard_count(
+    backups: Backups, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for options in (("--shard", 0), ("--split-into", 3)):
+        with monkeypatch.context() as patch, pytest.raises(Interrupted):  # noqa: PT012
+            patch.setattr(restore, "_move_into_place", mock.Mock(side_effect=Interrupted))
+            backups.split(tmp_path, *options)
+    assert backups.split(tmp_path) == 0
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["shard-0-of-2", "shard-1-of-2"]
 
 
 def test_checks_space_before_downloading(

@@ -1,0 +1,96 @@
+"""``durable-streams admin repair-bucket``: the replacement of lost objects with their copies in a repository."""
+
+import argparse
+import asyncio
+import os
+import sys
+from collections.abc import Iterator, Mapping
+
+from durable_streams_client.admin.backup.repository import open_repository
+from durable_streams_client.admin.client import Admin
+from durable_streams_client.cli.common import add_connection_options, resolve_connection
+from durable_streams_client.cli.output import ProgressBar
+from durable_streams_client.cli.parser import CommandParser
+from durable_streams_client.errors import AdminError, RepositoryError
+from durable_streams_cluster.admin.checkpoint import OBJECTS_DIR
+from durable_streams_cluster.admin.objects import repair_bucket
+from durable_streams_cluster.cli.process import EXIT_FAULT, EXIT_OK, report, reports_config_errors
+from durable_streams_cluster.cold_tier.uploader import parse_object_number
+from durable_streams_cluster.common.errors import ConfigError, Unavailable
+from durable_streams_cluster.server.environment import open_bucket
+from durable_streams_cluster.streams.objects import ObjectRow
+from durable_streams_cluster.telemetry import logs
+from durable_streams_cluster.telemetry.metrics import Metrics
+from durable_streams_proto.v1.admin_pb2 import CheckpointManifest
+
+_DESCRIPTION = """\
+Put objects that are missing from the bucket or damaged back from a backup repository. The command asks the running
+deployment at --target for its bucket and its objects. It replaces the missing objects first, and then downloads and
+checks all others. It needs the same access to the bucket as a node.
+
+Reads succeed as soon as their object is back. The next sweep clears the report of missing objects in admin status.
+"""
+_EPILOG = """\
+examples:
+  durable-streams admin repair-bucket /mnt/backups --target a:4438
+
+exit codes: 0 all objects are intact now, 1 an object has no intact copy or the command failed, 2 usage error
+"""
+
+
+def configure(parser: CommandParser) -> None:
+    """Define ``admin repair-bucket``."""
+    parser.define(reports_config_errors(_run), _DESCRIPTION, _EPILOG)
+    parser.add_argument("repository", metavar="REPOSITORY", help="the backup repository")
+    add_connection_options(parser, grpc_only=True, timeout_s=10)
+
+
+def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> int:
+    options = parser.parse_args(argv)
+    resolve_connection(parser, options, environ)
+    try:
+        return asyncio.run(_repair(options))
+    except (AdminError, RepositoryError, Unavailable) as error:
+        return report(str(error), EXIT_FAULT)
+
+
+async def _repair(options: argparse.Namespace) -> int:
+    repository = open_repository(options.repository, os.environ)
+    admin = Admin(options.target, options.timeout, options.token, options.tls)
+    bucket = open_bucket(await _fetch_bucket_url(admin), Metrics())
+    async with admin.checkpoints() as checkpoints:
+        # The shards that were split from one parent share objects.
+        rows = {row.path: row for shard in checkpoints.shards for row in _list_objects(shard.manifest)}
+    total_bytes = sum(row.size for row in rows.values())
+    with ProgressBar(sys.stderr.isatty()) as bar:
+        result = await repair_bucket(repository, bucket, [*rows.values()], lambda size: bar.advance(size, total_bytes))
+    for outcome, paths in (("repaired", result.repaired), ("no intact copy", result.lost)):
+        for path in sorted(paths):
+            sys.stdout.write(f"{logs.escape(path)}: {outcome}\n")
+    sys.stdout.write(f"Checked {len(rows)} objects, and repaired {len(result.repaired)}.\n")
+    if not result.lost:
+        return EXIT_OK
+    return report(
+        f"{options.repository} has no intact copy of {len(result.lost)} missing or damaged objects. Next step: repeat "
+        "the command with another repository. If there is none, delete the streams that the leader's log names",
+        EXIT_FAULT,
+    )
+
+
+async def _fetch_bucket_url(admin: Admin) -> str:
+    status = await admin.status()
+    urls = {member.report.bucket.url for group in (status, *status.shards) for member in group.members} - {""}
+    if len(urls) != 1:
+        raise ConfigError(
+            f"the nodes must report one bucket, but report {', '.join(sorted(urls)) or 'none'}. Next step: check "
+            "--target and the nodes' bucket setting"
+        )
+    return urls.pop()
+
+
+def _list_objects(manifest: CheckpointManifest) -> Iterator[ObjectRow]:
+    for file in manifest.files:
+        if file.path.startswith(OBJECTS_DIR):
+            prefix = manifest.prefixes[file.prefix_index]
+            name = file.path.removeprefix(OBJECTS_DIR)
+            yield ObjectRow(parse_object_number(file.path), prefix, name, file.size, sha256=file.sha256)
