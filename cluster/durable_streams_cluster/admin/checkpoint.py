@@ -136,7 +136,6 @@ class CheckpointService:
             next_stream_id=applied.group.next_stream_id,
             is_sealed=applied.group.write_mode is WriteMode.SEALED,
             origin=applied.group.origin,
-            restored_from=applied.group.restored_from,
         )
         await asyncio.to_thread(_add_objects, manifest, rows)
         manifest.files.extend(await asyncio.to_thread(lambda: list(_list_files(self._checkpoint_dir))))

@@ -311,7 +311,6 @@ class CheckpointManifest(_message.Message):
     IS_SEALED_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     PREFIXES_FIELD_NUMBER: _builtins.int
-    RESTORED_FROM_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     node: _builtins.str
     instance_id: _builtins.int
@@ -333,8 +332,6 @@ class CheckpointManifest(_message.Message):
     """Whether the shard was sealed, so that it accepts no write after the checkpoint."""
     origin: _builtins.str
     """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
-    restored_from: _builtins.str
-    """The ID of the backup from which the deployment was restored or split. Empty if there is none."""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckpointFile]: ...
     @_builtins.property
@@ -358,11 +355,10 @@ class CheckpointManifest(_message.Message):
         is_sealed: _builtins.bool = ...,
         origin: _builtins.str = ...,
         prefixes: _abc.Iterable[_builtins.str] | None = ...,
-        restored_from: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "is_sealed", b"is_sealed", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "prefixes", b"prefixes", "restored_from", b"restored_from", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "is_sealed", b"is_sealed", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "prefixes", b"prefixes", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -45,8 +45,6 @@ class ShardBackup:
     """Whether the shard was sealed when the checkpoint was taken."""
     origin: str = ""
     """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
-    restored_from: str = ""
-    """The ID of the backup from which the deployment was restored or split. Empty if there is none."""
 
     @property
     def size(self) -> int:

@@ -275,7 +275,6 @@ class _Uploader:
             next_stream_id=source.next_stream_id,
             is_sealed=source.is_sealed,
             origin=source.origin,
-            restored_from=source.restored_from,
         )
 
     async def _store(

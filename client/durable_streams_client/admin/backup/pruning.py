@@ -29,8 +29,8 @@ class PruneResult:
 def prune(repository: Repository, keep: int, newest: Manifest, now: datetime) -> PruneResult:
     """Delete all but the newest ``keep`` backups of a deployment, and all data that no backup needs.
 
-    The backups of its predecessors count as its own. Those of other deployments are never deleted, because they may be
-    the only copy of their data. They are reported unless they are among the newest ``keep`` backups in the repository.
+    The backups of other deployments are never deleted. Even the one from which this deployment was restored may still
+    be running. They are reported unless they are among the newest ``keep`` backups in the repository.
 
     Args:
         repository: The repository.
@@ -42,9 +42,8 @@ def prune(repository: Repository, keep: int, newest: Manifest, now: datetime) ->
     with _report_failure(result), markers.hold_marker(repository, markers.PRUNE, now):
         pruner = _Pruner(repository, now, result)
         backups = list_backups(repository).backups
-        lineage = _find_lineage(newest, backups)
-        own = [backup.id for backup in backups if backup.cluster in lineage]
-        result.leftovers += _describe_other_deployments(backups[:-keep], lineage)
+        own = [backup.id for backup in backups if backup.cluster == newest.cluster]
+        result.leftovers += _describe_other_deployments(backups[:-keep], newest.cluster)
         pruner.delete_backups([backup_id for backup_id in own[:-keep] if backup_id != newest.id])
         if pruner.collect_garbage():
             pruner.delete_old_versions()
@@ -165,22 +164,6 @@ class _Pruner:
         return True
 
 
-def _find_lineage(newest: Manifest, backups: Sequence[Manifest]) -> set[str]:
-    """Return the IDs of a backup's deployment and of its predecessors.
-
-    A deployment is a predecessor if its last backup was restored or split. One that has a later backup may still be
-    running, or has data that the restored deployment lacks.
-    """
-    last_by_cluster = {backup.cluster: backup for backup in backups}
-    last_backups = {backup.id: backup for backup in last_by_cluster.values()}
-    lineage = {newest.cluster}
-    backup = newest
-    while source := last_backups.pop(backup.shards[0].restored_from, None):
-        lineage.add(source.cluster)
-        backup = source
-    return lineage
-
-
 def _is_digest(name: str) -> bool:
     return re.fullmatch("[0-9a-f]{64}", name) is not None
 
@@ -200,10 +183,10 @@ def _describe_corrupt(listing: BackupListing) -> list[str]:
     ]
 
 
-def _describe_other_deployments(backups: Sequence[Manifest], lineage: Collection[str]) -> list[str]:
+def _describe_other_deployments(backups: Sequence[Manifest], own_cluster: str) -> list[str]:
     ids_by_cluster: dict[str, list[str]] = {}
     for backup in backups:
-        if backup.cluster not in lineage:
+        if backup.cluster != own_cluster:
             ids_by_cluster.setdefault(backup.cluster, []).append(backup.id)
     return [
         f"older backups remain, because they belong to another deployment, {cluster}, such as the one before a "

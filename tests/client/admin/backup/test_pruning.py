@@ -66,29 +66,6 @@ def test_reports_backups_of_another_deployment_once_they_are_too_old(tmp_path: P
     assert not has_secret(tmp_path)
 
 
-def back_up_restored(repository: FileRepository, cluster: str, source: Manifest) -> Manifest:
-    checkpoint = FakeCheckpoint(cluster=cluster)
-    checkpoint.manifest.restored_from = source.id
-    return back_up(checkpoint, repository)
-
-
-def test_deletes_backups_from_before_restores_of_the_last_backup(tmp_path: Path) -> None:
-    repository = FileRepository(tmp_path)
-    first, second = back_up_twice(repository)
-    third = back_up_restored(repository, "restored", second)
-    newest = back_up_restored(repository, "restored again", third)
-    assert pruning.prune(repository, 3, newest, NOW) == PruneResult([first.id])
-    assert pruning.prune(repository, 1, newest, NOW) == PruneResult([second.id, third.id])
-
-
-def test_only_reports_backups_of_a_deployment_that_continued_after_the_restored_backup(tmp_path: Path) -> None:
-    repository = FileRepository(tmp_path)
-    first, second = back_up_twice(repository)
-    result = pruning.prune(repository, 1, back_up_restored(repository, "restored", first), NOW)
-    assert result.deleted == []
-    assert result.leftovers[0].endswith(f"{first.id} {second.id}")
-
-
 def test_reports_corrupt_manifest_until_it_is_deleted(tmp_path: Path) -> None:
     repository = FileRepository(tmp_path)
     old, new = back_up_twice(repository)
