@@ -58,6 +58,7 @@ def healthy_series() -> list[dict[str, str]]:
             series("erasure_age_seconds", constant(310_000), pod=pod),
             series("erasure_deadline_seconds", constant(604_800), pod=pod),
             series("bucket_lost_blocks_total", constant(0), pod=pod),
+            series("bucket_lost_objects", constant(0), pod=pod),
             series("bucket_upload_age_seconds", constant(2), pod=pod),
             series("bucket_requests_total", counter(100), pod=pod, operation="get", result="ok"),
             series("bucket_requests_total", counter(1), pod=pod, operation="get", result="error"),
@@ -153,9 +154,7 @@ TRIGGERS: Mapping[str, list[dict[str, str]]] = {
     ),
     "DurableStreamsBackupMissing": faulty_series(last_backup_series(-3 * 86400)),
     "DurableStreamsErasureOverdue": faulty_series(series("erasure_age_seconds", constant(550_000), pod="s-1")),
-    "DurableStreamsBucketBlocksLost": faulty_series(
-        series("bucket_lost_blocks_total", f"0+0x60 1+0x{SAMPLES_PER_HOUR - 61}", pod="s-1")
-    ),
+    "DurableStreamsBucketBlocksLost": faulty_series(series("bucket_lost_objects", constant(1), pod="s-1")),
     "DurableStreamsBucketUploadsStalled": faulty_series(series("bucket_upload_age_seconds", counter(15), pod="s-0")),
     "DurableStreamsBucketRequestsFailing": faulty_series(
         series("bucket_requests_total", counter(20), pod="s-1", operation="get", result="error")

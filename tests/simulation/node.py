@@ -396,13 +396,13 @@ class NodeProcess:
             cold._max_bytes = store.cache_bytes
             self._report_lost, cold.report_lost = cold.report_lost, self._observed_report_lost  # type: ignore[method-assign]
 
-    def _observed_report_lost(self, extent: ColdExtent) -> DataLoss:
+    async def _observed_report_lost(self, extent: ColdExtent) -> DataLoss:
         """Treat a lost block as a violation, unless the bucket has returned damaged content of its object."""
         row = self.driver.group.view.object_row(extent.object_number)
         self.node.world.coverage["block reported as lost"] += 1
         if row is None or row.path not in self._bucket.damaged_paths:
             self.node.world.violations.append(f"{self.node.name} reported a lost block in the object {row}")
-        return self._report_lost(extent)
+        return await self._report_lost(extent)
 
     def _observed_step(self, now: Now, **arguments: Any) -> Effects:
         interval, (previous_interval, count) = int(self.node.world.loop.now_s * 10), self._step_count

@@ -40,9 +40,9 @@ exit codes: 0 success, 1 rejected, unreachable or outcome unknown, 2 usage error
 _STATUS = """\
 Show the leader and, for each member: readiness, term, first and last log index, committed and applied index, disk
 space, and LAG, the number of committed entries that the member is not known to have stored. The contacted node waits
-up to two seconds for the others. The exit code is 1 if the cluster or one of its shards has no confirmed leader, or if
-a member rejects appends, for example because the leader's disk is full or the deployment is read-only. Otherwise it is
-0, even if members are down.
+up to two seconds for the others. The exit code is 1 if the cluster or one of its shards has no confirmed leader, if a
+member rejects appends, for example because the leader's disk is full or the deployment is read-only, or if the bucket
+is failing or has lost objects. Otherwise it is 0, even if members are down.
 """
 _MEMBERS = "List the voters and learners. A learner receives the log but does not count towards a quorum."
 _ADD = """\

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
+from functools import partial
 
 from durable_streams_client.cli.output import format_table_lines, printable
 from durable_streams_proto.v1.admin_pb2 import MemberStatus, OwnerUsage, StatusResponse
@@ -46,13 +47,8 @@ def status_text(response: StatusResponse) -> str:
 
 
 def status_failure(response: StatusResponse) -> str | None:
-    """Return why appends fail, or None if every Raft group has a confirmed leader and admits appends."""
-
-    def describe(problem: str, groups: Sequence[StatusResponse], next_step: str) -> str:
-        shards = ", ".join(f"shard {group.shard}" for group in groups)
-        summary = f"{problem}: {shards}" if _is_sharded(response) else problem
-        return f"{summary}. Next step: {next_step}"
-
+    """Return the worst problem, or None if every Raft group has a leader, admits appends and can use its bucket."""
+    describe = partial(_describe_failure, response)
     if leaderless := [group for group in _groups(response) if not group.leader_confirmed]:
         return describe("no confirmed leader", leaderless, "start the unreachable members")
     if sealed := [group for group in _groups(response) if _write_mode(group) == "sealed"]:
@@ -62,7 +58,25 @@ def status_failure(response: StatusResponse) -> str | None:
         return describe("read-only mode is on", read_only, "to accept writes, run durable-streams admin read-only off")
     if rejecting := [group for group in _groups(response) if _is_rejecting_appends(group)]:
         return describe("appends are rejected", rejecting, "remove the cause that the status reports")
+    return bucket_failure(response)
+
+
+def bucket_failure(response: StatusResponse) -> str | None:
+    """Return the worst problem with the bucket, or None if no member reports one."""
+    groups = [group for group in _groups(response) if _bucket_problems(group)]
+    if lost := [group for group in groups if any(row.report.bucket.lost_objects for row in group.members)]:
+        next_step = "put them back from a backup with durable-streams admin repair-bucket REPOSITORY"
+        return _describe_failure(response, "objects are missing from the bucket or damaged", lost, next_step)
+    if groups:
+        next_step = "run durable-streams config check with the flags and the environment of a node"
+        return _describe_failure(response, "requests to the bucket are failing", groups, next_step)
     return None
+
+
+def _describe_failure(response: StatusResponse, problem: str, groups: Sequence[StatusResponse], next_step: str) -> str:
+    shards = ", ".join(f"shard {group.shard}" for group in groups)
+    summary = f"{problem}: {shards}" if _is_sharded(response) else problem
+    return f"{summary}. Next step: {next_step}"
 
 
 def is_sealed(response: StatusResponse) -> bool:
@@ -148,7 +162,7 @@ def _shard_state(shard: StatusResponse) -> str:
         return mode
     if _is_rejecting_appends(shard):
         return "rejecting appends"
-    if any(row.report.bucket.upload_failing or row.report.bucket.lost_blocks for row in shard.members):
+    if _bucket_problems(shard):
         return "degraded"
     return "healthy" if all(_state(row) == "ready" for row in shard.members) else "degraded"
 
@@ -188,8 +202,25 @@ def _merge_bucket_status(group: StatusResponse) -> BucketStatus | None:
         return None
     merged = copy(max(reports, key=lambda report: report.applied_index).bucket)
     merged.upload_failing = any(report.bucket.upload_failing for report in reports)
-    merged.lost_blocks = sum(report.bucket.lost_blocks for report in reports)
+    merged.read_failing = any(report.bucket.read_failing for report in reports)
+    merged.sweep_failing = any(report.bucket.sweep_failing for report in reports)
+    merged.lost_objects = max(report.bucket.lost_objects for report in reports)
     return merged
+
+
+def _bucket_problems(group: StatusResponse) -> list[str]:
+    if (bucket := _merge_bucket_status(group)) is None:
+        return []
+    problems = []
+    if bucket.lost_objects:
+        problems.append(f"{bucket.lost_objects} objects are missing or damaged; the logs name them")
+    if nodes := [row.member.node for row in group.members if row.report.bucket.read_failing]:
+        problems.append(f"reads are failing on {', '.join(nodes)}; the logs have the cause")
+    if bucket.upload_failing:
+        problems.append("uploads are failing; the leader's log has the cause")
+    if bucket.sweep_failing:
+        problems.append("sweeps are failing; the leader's log has the cause")
+    return problems
 
 
 def _bucket_notes(group: StatusResponse) -> list[str]:
@@ -199,10 +230,7 @@ def _bucket_notes(group: StatusResponse) -> list[str]:
     notes = [f"{bucket.url}, prefix {bucket.prefix or '-'}, {size}"]
     if bucket.inherited_objects:
         notes.append(f"the old prefix is still needed for {bucket.inherited_objects} inherited objects")
-    if bucket.upload_failing:
-        notes.append("uploads are failing; the leader's log has the cause")
-    if bucket.lost_blocks:
-        notes.append(f"{bucket.lost_blocks} reads found a missing or damaged block; the logs name the objects")
+    notes += _bucket_problems(group)
     name = f"bucket of shard {group.shard}" if group.HasField("shard") else "bucket"
     return [f"{name}: {note}" for note in notes]
 

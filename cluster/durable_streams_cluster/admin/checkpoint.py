@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.cold_tier.losses import LossMonitor
 from durable_streams_cluster.cold_tier.uploader import parse_object_number
 from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB
@@ -28,7 +29,7 @@ from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.data_dir import CHECKPOINT_DIR
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.streams.commands import RepairObject, WriteMode
+from durable_streams_cluster.streams.commands import MarkObject, WriteMode
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
@@ -45,6 +46,9 @@ IDLE_TIMEOUT_S = 600.0
 FLUSH_POLL_S = 0.05
 MAX_FLUSH_POLLS = 600
 """Maximum number of polls for the memtable flush. Data still unflushed after that is flushed with appends blocked."""
+_REPAIR_ADVICE = (
+    "Next step: run durable-streams admin repair-bucket REPOSITORY, or delete the streams that the leader's log names"
+)
 
 T = TypeVar("T")
 ReadFn = Callable[[], Awaitable[object]]
@@ -55,7 +59,13 @@ class CheckpointService:
     """Service that creates store checkpoints and streams them to clients, one at a time."""
 
     def __init__(
-        self, directory: Path, kv: RocksKv, driver: Driver, stored_identity: StoredIdentity, bucket: Bucket | None
+        self,
+        directory: Path,
+        kv: RocksKv,
+        driver: Driver,
+        stored_identity: StoredIdentity,
+        bucket: Bucket | None,
+        losses: LossMonitor | None = None,
     ) -> None:
         """Initialize the service for the node whose data directory is ``directory``."""
         self._checkpoint_dir = directory / CHECKPOINT_DIR
@@ -63,6 +73,7 @@ class CheckpointService:
         self._driver = driver
         self._stored_identity = stored_identity
         self._bucket = bucket
+        self._losses = losses
         self._is_busy = False
         self._cleanup_task: asyncio.Future[None] | None = None
         driver.group.metrics.limit_registry.register(Limit.BACKUPS, lambda: Usage(self._is_busy, 1))
@@ -75,7 +86,7 @@ class CheckpointService:
         Raises:
             Overloaded: Another checkpoint is in progress on this node.
             Unavailable: No leader responded, the disk is full, the bucket is unavailable, or the client is idle.
-            DataLoss: A requested object is missing from the bucket, or damaged.
+            DataLoss: A requested object, or any object of a sealed shard, is missing from the bucket or damaged.
             BadRequest: A requested file index is out of range.
         """
         if self._cleanup_task is not None:
@@ -96,6 +107,8 @@ class CheckpointService:
             file_indexes = request.file_indexes if isinstance(request, CheckpointRequest) else ()
             if len(file_indexes) > len(manifest.files) or any(index >= len(manifest.files) for index in file_indexes):
                 raise BadRequest("file_indexes", f"is out of range: the checkpoint has {len(manifest.files)} files")
+            if manifest.is_sealed:
+                await self._check_no_lost_objects()  # This comes after the manifest, because holds must be short.
             for index in file_indexes:
                 file = manifest.files[index]
                 if file.path.startswith(OBJECTS_DIR):
@@ -105,6 +118,13 @@ class CheckpointService:
         finally:
             self._cleanup_task = asyncio.ensure_future(self._clean_up(create_task))
             await asyncio.shield(self._cleanup_task)
+
+    async def _check_no_lost_objects(self) -> None:
+        """Refuse a final backup that a split cannot use, because the new shards read the objects in place."""
+        if self._losses is not None:
+            await self._losses.mark_missing()
+        if count := self._driver.group.view.bucket_state().lost_objects:
+            raise DataLoss(f"{count} objects are missing from the bucket or damaged. {_REPAIR_ADVICE}")
 
     async def _clean_up(self, create_task: "asyncio.Future[CheckpointManifest] | None") -> None:
         """Delete the checkpoint. Wait for its creation first, which continues even if the client has disconnected."""
@@ -181,11 +201,8 @@ class CheckpointService:
             content = await self._bucket.get(path, start, end)
             await asyncio.to_thread(digest.update, content)
             if len(content) != end - start or (end == file.size and digest.digest() != file.sha256):
-                await self._driver.group.propose(RepairObject(parse_object_number(path)))
-                raise DataLoss(
-                    f"the object {path} is missing from the bucket or damaged. The leader now moves its intact blocks, "
-                    "and logs the streams of the others. Restore the object, or delete those streams"
-                )
+                await self._driver.group.propose(MarkObject(parse_object_number(path)))
+                raise DataLoss(f"the object {path} is missing from the bucket or damaged. {_REPAIR_ADVICE}")
             for offset in range(0, len(content), CHUNK_BYTES):
                 await _with_idle_timeout(send(CheckpointResponse(chunk=content[offset : offset + CHUNK_BYTES])))
 

@@ -35,6 +35,8 @@ START_FRACTION = 1 / 2
 """A cycle starts when the last one has this age, as a fraction of ``erase-within``. The rest is its time to finish."""
 FOLLOWER_GRACE_FRACTION = 5 / 8
 """Up to this age, a leader keeps its log for a follower that is down, so that a restart does not cause a snapshot."""
+BUCKET_LAG_FRACTION = 1 / 4
+"""The normal limit on the age of the last sweep, as a fraction of ``erase-within``."""
 CALL_TIMEOUT_S = 8.0
 UNPIN_WAIT_S = 4.0
 UNPIN_POLL_S = 0.02
@@ -51,6 +53,13 @@ class _Cycle(msgspec.Struct, frozen=True):
 
     started_ms: int
     purge: int = 0
+    bucket_lag_ms: int = 0
+    """The time before the start during which trims may have cut blocks in the bucket that are not rewritten yet."""
+
+    @property
+    def erased_ms(self) -> int:
+        """The wall time before which all deleted data is erased."""
+        return self.started_ms - self.bucket_lag_ms
 
 
 class Eraser:
@@ -80,9 +89,9 @@ class Eraser:
         return ErasureStatus(completed_purge=self._last.purge, progress=progress)
 
     def collect_metrics(self) -> Iterator[Metric]:
-        """Yield the age of the last complete cycle, and its limit."""
-        age_help = "Time since the start of the last complete erasure cycle. Data deleted before then is in no file."
-        yield gauge("erasure_age_seconds", age_help, self._age_s())
+        """Yield the age of the oldest deletion that may not be erased yet, and its limit."""
+        age_help = "Data that was deleted longer ago than this is in no file, and cannot be decrypted in the bucket."
+        yield gauge("erasure_age_seconds", age_help, self._age_s(self._last.erased_ms))
         yield gauge("erasure_deadline_seconds", "The setting erase-within.", self._within_s)
 
     async def run(self) -> None:
@@ -91,7 +100,7 @@ class Eraser:
             await self._wait(
                 "", lambda: self._is_due(START_FRACTION) and not self._group.view.group_state().is_read_only
             )
-            cycle = _Cycle(self._clock.wall_ms(), max(self._last.purge, self._last_ready_purge()))
+            cycle = self._plan_cycle()
             await self._apply_deletions()
             await self._truncate_log()
             erasure = self._kv.start_erasure()
@@ -101,7 +110,17 @@ class Eraser:
                 await asyncio.sleep(POLL_S)
             await asyncio.to_thread(write_file_atomic, self._file, msgspec.json.encode(cycle))
             self._last = cycle
-            log.info("erasure cycle complete", extra={"fields": {"seconds": round(self._age_s())}})
+            log.info("erasure cycle complete", extra={"fields": {"seconds": round(self._age_s(cycle.started_ms))}})
+
+    def _plan_cycle(self) -> _Cycle:
+        now_ms = self._clock.wall_ms()
+        erased_ms = min(now_ms, max(self._last.erased_ms, self._rewritten_ms()))
+        return _Cycle(now_ms, max(self._last.purge, self._last_ready_purge()), now_ms - erased_ms)
+
+    def _rewritten_ms(self) -> int:
+        """Return the wall time before which no trim has left a key that decrypts deleted bytes in the bucket."""
+        state = self._group.view.bucket_state()
+        return state.rewritten_wall_ms if state.live_objects else self._clock.wall_ms()
 
     async def _apply_deletions(self) -> None:
         """Wait until this replica has deleted the keys of everything that is deleted or expired by now."""
@@ -141,11 +160,15 @@ class Eraser:
 
     def _is_due(self, fraction: float) -> bool:
         is_purge_pending = self._last_ready_purge() > self._last.purge
-        return is_purge_pending or self._age_s() >= fraction * self._within_s
+        if is_purge_pending or self._age_s(self._last.started_ms) >= fraction * self._within_s:
+            return True
+        # After an outage of the bucket, the deadline may not leave time to wait for the next regular cycle.
+        is_behind = self._age_s(self._last.erased_ms) >= (fraction + BUCKET_LAG_FRACTION) * self._within_s
+        return is_behind and self._age_s(self._rewritten_ms()) < BUCKET_LAG_FRACTION * self._within_s
 
-    def _age_s(self) -> float:
+    def _age_s(self, wall_ms: int) -> float:
         # A cycle that ran while the clock was far ahead must not postpone the next one.
-        return abs(self._clock.wall_ms() - self._last.started_ms) / 1000
+        return abs(self._clock.wall_ms() - wall_ms) / 1000
 
     async def _wait(self, progress: str, is_done: Callable[[], bool]) -> None:
         self._progress = progress

@@ -15,8 +15,8 @@ from durable_streams_cluster.config.node import Config
 _NODE_DESCRIPTION = """\
 Check a node's settings, auth file, TLS files, data directory and bucket as serve does, and print the effective
 configuration as TOML, with the source of each value and the memory that the node needs. Run it on the node's machine,
-as the node's user. The node may be running. It does not open the store, bind ports or contact other nodes. It writes
-only a temporary object to the bucket.
+as the node's user. The node may be running. The command does not verify the stored data, bind ports or contact other
+nodes. It writes only a temporary object to the bucket.
 """
 _NODE_EXAMPLES = """\
 examples:

@@ -11,10 +11,12 @@ from collections.abc import Callable, Collection
 from random import Random
 from typing import NamedTuple
 
+from durable_streams_cluster.cold_tier.rows import find_newest_live_row
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.scan import OperationAborted
 from durable_streams_cluster.storage.bucket import Bucket
+from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.commands import ClaimPrefix
 from durable_streams_cluster.streams.objects import PrefixClaim
 
@@ -54,6 +56,25 @@ def generate_prefix(rng: Random) -> str:
     return f"objects-{rng.getrandbits(64):016x}"
 
 
+async def check_has_objects(view: StreamReader, bucket: Bucket, url: str) -> None:
+    """Raise ConfigError if the bucket at ``url`` is not the one with the shard's objects. Raises Unavailable."""
+    claimed_url = view.bucket_state().claim.url
+    row = find_newest_live_row(view)
+    if row is None or await bucket.get(row.path, 0, 1):
+        return
+    if url != claimed_url:
+        raise ConfigError(
+            f"bucket: this cluster keeps old data in {claimed_url}, and {url} lacks the object {row.path}. "
+            f"Next step: set bucket to {claimed_url}, or copy all objects to the new bucket"
+        )
+    if not await bucket.list_paths(row.prefix):
+        raise ConfigError(
+            f"bucket: {url} has none of this cluster's objects, so nothing is uploaded. Next step: check "
+            "AWS_ENDPOINT_URL or the mount, or run durable-streams admin repair-bucket REPOSITORY. If the objects are "
+            f"permanently lost, create any file under {url}/{row.prefix}/"
+        )
+
+
 class PrefixOwner:
     """The keeper of the group's claim. It runs on the leader."""
 
@@ -74,6 +95,7 @@ class PrefixOwner:
         self._rng = rng
         self._lock = asyncio.Lock()
         self._has_seen_objects = False
+        self._is_bucket_empty = False
         self._first_failure_s: float | None = None
 
     @property
@@ -82,6 +104,11 @@ class PrefixOwner:
         if self._first_failure_s is None or not self._group.is_leader:  # Only the leader repeats the check.
             return None
         return asyncio.get_running_loop().time() - self._first_failure_s
+
+    @property
+    def lacks_all_objects(self) -> bool:
+        """Whether ``check_url`` is failing because the bucket responds, but has none of the objects."""
+        return self.blocked_s is not None and self._is_bucket_empty
 
     async def confirm(self) -> str:
         """Bring the claim up to date, and return the prefix under which this node may write and delete.
@@ -112,34 +139,17 @@ class PrefixOwner:
 
         An unchanged URL can lead to another store too, for example through another endpoint or a missing mount.
         """
+        state = self._group.view.bucket_state()
         try:
-            await self._check_objects()
-        except (ConfigError, Unavailable):
+            if state.live_objects and not (state.claim.url == self._url and self._has_seen_objects):
+                await check_has_objects(self._group.view, self._bucket, self._url)
+                self._has_seen_objects = True
+        except (ConfigError, Unavailable) as error:
             if self._first_failure_s is None:
                 self._first_failure_s = asyncio.get_running_loop().time()
+            self._is_bucket_empty = isinstance(error, ConfigError)
             raise
         self._first_failure_s = None
-
-    async def _check_objects(self) -> None:
-        view = self._group.view
-        state = view.bucket_state()
-        is_same_url = state.claim.url == self._url
-        if not state.live_objects or (is_same_url and self._has_seen_objects):
-            return
-        row = next(row for row in view.object_rows(state.last_object, is_backward=True) if row.is_live)
-        if await self._bucket.get(row.path, 0, 1) or (is_same_url and await self._bucket.list_paths(row.prefix)):
-            self._has_seen_objects = True
-        elif is_same_url:
-            raise ConfigError(
-                f"bucket: {self._url} has none of this cluster's objects, so nothing is uploaded. Next step: check "
-                "AWS_ENDPOINT_URL or the mount. If the objects are permanently lost, create any file under "
-                f"{self._url}/{row.prefix}/"
-            )
-        else:
-            raise ConfigError(
-                f"bucket: this cluster keeps old data in {state.claim.url}, and {self._url} lacks the object "
-                f"{row.path}. Next step: set bucket to {state.claim.url}, or copy all objects to the new bucket"
-            )
 
     async def _claim(self, prefix: str) -> str:
         claim = PrefixClaim(prefix, self._url, self._cluster, self._placement().locations)

@@ -6,18 +6,16 @@ the view is in which the sweep finds that.
 
 import asyncio
 import logging
-import math
-from collections.abc import AsyncIterator
-from itertools import islice
 
+from durable_streams_cluster.cold_tier.losses import LossMonitor
 from durable_streams_cluster.cold_tier.ownership import PrefixOwner
+from durable_streams_cluster.cold_tier.rows import find_live_extents, scan_rows
 from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader, parse_object_number
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.service.cold_reader import ColdReader, group_nearby
 from durable_streams_cluster.service.packer import Pacer
 from durable_streams_cluster.storage.bucket import Bucket
-from durable_streams_cluster.storage.prefetch import plan_meta_and_range
 from durable_streams_cluster.streams import offloading
 from durable_streams_cluster.streams.blocks import decode_block
 from durable_streams_cluster.streams.commands import FinishSweep, ForgetObject, RetireObject
@@ -31,7 +29,6 @@ PURGE_RETRY_DELAY_S = 5.0
 MIN_FORGET_DELAY_MS = 3_600_000
 FORGET_DELAY_FACTOR = 30
 """A retired row is kept for this many deletion delays, so that a delayed upload is not mistaken for that of a copy."""
-_SLICE_ITEMS = 32
 
 
 class Sweeper:
@@ -45,6 +42,7 @@ class Sweeper:
         owner: PrefixOwner,
         uploader: Uploader,
         reader: ColdReader,
+        losses: LossMonitor,
         pacer: Pacer,
         deletion_delay_s: float,
     ) -> None:
@@ -55,10 +53,14 @@ class Sweeper:
         self._owner = owner
         self._uploader = uploader
         self._reader = reader
+        self._losses = losses
         self._pacer = pacer
         self._deletion_delay_ms = round(1000 * deletion_delay_s)
         self.interval_s = deletion_delay_s / 2
         self._retry_at_s = 0.0
+        self._check_at_s = 0.0
+        self.is_failing = False
+        """Whether the last attempt of ``sweep_if_due`` has failed."""
 
     @property
     def age_s(self) -> float:
@@ -66,39 +68,65 @@ class Sweeper:
         # A sweep that ran while the clock was far ahead must not postpone the next one.
         return abs(self._group.wall_ms() - self._view.bucket_state().swept_wall_ms) / 1000
 
+    def request_check(self) -> None:
+        """Look for missing objects soon, without waiting for the next sweep."""
+        self._check_at_s = 0.0
+
     async def sweep_if_due(self) -> None:
-        """Run a sweep if the last one is older than the interval."""
+        """Run a sweep if one is due. Otherwise, add a heartbeat and look for missing objects if that is due.
+
+        The latter replaces the sweep on a read-only shard. It also runs on a new leader, whose predecessor may have
+        promised a heartbeat after a shorter interval.
+        """
         loop = asyncio.get_running_loop()
-        if self.age_s >= self.interval_s and loop.time() >= self._retry_at_s:
-            try:
+        if loop.time() < self._retry_at_s:
+            return
+        is_writable = self._group.is_writable_leader
+        try:
+            if is_writable and (self.age_s >= self.interval_s or self._losses.needs_sweep or self.is_failing):
                 await self.sweep()
-            except Exception:
-                self._retry_at_s = loop.time() + min(MAX_RETRY_DELAY_S, self.interval_s)
-                raise
+            elif loop.time() >= self._check_at_s or self.is_failing:
+                await self._add_heartbeat()
+                await self._losses.mark_missing()
+        except Exception:
+            was_interrupted = not self._group.is_active_leader or is_writable != self._group.is_writable_leader
+            self.is_failing = not was_interrupted
+            self._retry_at_s = loop.time() + min(MAX_RETRY_DELAY_S, self.interval_s)
+            raise
+        self.is_failing = False
 
     async def sweep(self) -> None:
-        """Rewrite cut blocks and those of sparse, damaged and inherited objects. Then remove the garbage.
+        """Rewrite cut blocks and those of sparse, lost and inherited objects. Then remove the garbage.
 
         Raises:
             ClusterError: The sweep is incomplete. An object that cannot be downloaded does not affect the others.
         """
         started_wall_ms = self._group.wall_ms()
-        newest = await self._uploader.add_heartbeat()  # This may claim a new prefix.
+        self._losses.needs_sweep = False
+        newest = await self._add_heartbeat()  # This may claim a new prefix.
         was_inheriting = self._view.bucket_state().inherited_objects > 0
         prefix, candidates = self._view.bucket_state().claim.prefix, []
         is_complete = True
-        async for row in self._scan_rows(newest):
+        has_moved_blocks = False
+        cut: list[ColdExtent] = []
+        async for row in scan_rows(self._view, newest):
             if row.retired_ms is None:
                 live = await self._find_live_extents(row)
-                must_move = row.is_damaged or row.prefix != prefix or 2 * sum(extent.size for extent in live) < row.size
+                must_move = row.is_lost or row.prefix != prefix or 2 * sum(extent.size for extent in live) < row.size
                 moving = [extent for extent in live if must_move or extent.is_cut]
                 is_complete &= await self._rewrite(moving)
+                has_moved_blocks |= bool(moving)
+                cut += (extent for extent in moving if extent.is_cut)
                 if len(moving) == len(live):
                     candidates.append(row)
-        await self._uploader.flush()
+        if has_moved_blocks:
+            await self._uploader.flush()
         for row in candidates:
             if not await self._find_live_extents(row):
                 await self._group.propose(RetireObject(row.number))
+        if await self._find_unrewritten(cut) is None:
+            await self._group.propose(FinishSweep(rewritten_wall_ms=started_wall_ms))
+        await self._losses.mark_missing()
         has_prefix = await self._delete_garbage()
         if not is_complete:
             raise Unavailable("cannot finish the sweep: some objects cannot be downloaded")
@@ -112,44 +140,36 @@ class Sweeper:
         purge, state = self._view.group_state().last_purge, self._view.bucket_state()
         if purge <= state.rewritten_purge:
             return
+        started_wall_ms = self._group.wall_ms()
         cut: list[ColdExtent] = []
-        async for row in self._scan_rows():  # A sweep can move a cut block to an object that is added meanwhile.
+        async for row in scan_rows(self._view):  # A sweep can move a cut block to an object that is added meanwhile.
             extents = [extent for extent in await self._find_live_extents(row) if extent.is_cut]
             await self._rewrite(extents)
             cut += extents
         if cut:
             await self._uploader.flush()
+        if (old := await self._find_unrewritten(cut)) is not None:
+            await asyncio.sleep(PURGE_RETRY_DELAY_S)
+            raise Unavailable(f"cannot finish the purge: a block of object {old.object_number} was not rewritten")
+        await self._group.propose(FinishSweep(purge=purge, rewritten_wall_ms=started_wall_ms))
+
+    async def _find_unrewritten(self, cut: list[ColdExtent]) -> ColdExtent | None:
+        """Return one of the given cut extents whose deleted bytes can still be decrypted, if there is one."""
         for old in cut:
             current = offloading.find_extents(self._view, BlockId(old.block.ref, old.start, old.end))
             if any(extent.block.start < old.start or old.end < extent.block.end for extent in current):
-                await asyncio.sleep(PURGE_RETRY_DELAY_S)
-                raise Unavailable(f"cannot finish the purge: a block of object {old.object_number} was not rewritten")
+                return old
             await asyncio.sleep(0)
-        await self._group.propose(FinishSweep(purge=purge))
+        return None
 
-    async def _scan_rows(self, before: float = math.inf) -> AsyncIterator[ObjectRow]:
-        """Yield the rows whose numbers are below ``before``. No iterator of the store stays open meanwhile."""
-        number = 0
-        while rows := [row for row in islice(self._view.object_rows(number), _SLICE_ITEMS) if row.number < before]:
-            for row in rows:
-                yield row
-            number = rows[-1].number + 1
-            await asyncio.sleep(0)
+    async def _add_heartbeat(self) -> int:
+        started_s = asyncio.get_running_loop().time()
+        number = await self._uploader.add_heartbeat(self._deletion_delay_ms)
+        self._check_at_s = started_s + self.interval_s
+        return number
 
     async def _find_live_extents(self, row: ObjectRow) -> list[ColdExtent]:
-        live: list[ColdExtent] = []
-        blocks = self._view.object_blocks(row.number)
-        for first in range(0, len(blocks), _SLICE_ITEMS):
-            batch = blocks[first : first + _SLICE_ITEMS]
-            started_ns = self._group.metrics.monotonic_ns()
-            plans = (plan_meta_and_range(self._view, block.ref, block.start, block.end) for block in batch)
-            await self._group.prefetcher.load_all(plans)
-            for block in batch:
-                extents = offloading.find_extents(self._view, block)
-                live += (extent for extent in extents if extent.object_number == row.number and extent.block == block)
-            # The wait for the disk counts too, so that a sweep leaves most of the disk's capacity to clients.
-            await self._pacer.charge((self._group.metrics.monotonic_ns() - started_ns) / 1e9)
-        return live
+        return await find_live_extents(self._group, self._pacer, row)
 
     async def _rewrite(self, extents: list[ColdExtent]) -> bool:
         """Add the live part of each block that is not lost to the pending object. Return False if a download fails."""
@@ -164,7 +184,7 @@ class Sweeper:
                 return False
             for extent, block in zip(nearby, blocks, strict=True):
                 if block is None:
-                    self._reader.report_lost(extent)
+                    await self._reader.report_lost(extent)
                 else:
                     await self._uploader.add(_decode_live_part(extent, block))
         return True
@@ -176,9 +196,9 @@ class Sweeper:
         await self._group.read_barrier()  # Every listed object of this cluster now has a row.
         now_ms, garbage, forgotten = self._group.cluster_time_ms(), [], []
         forget_delay_ms = max(MIN_FORGET_DELAY_MS, FORGET_DELAY_FACTOR * self._deletion_delay_ms)
-        async for row in self._scan_rows():
+        async for row in scan_rows(self._view):
             age_ms = now_ms - row.retired_ms if row.retired_ms is not None else -1
-            if row.path in unknown and age_ms >= self._deletion_delay_ms:
+            if row.path in unknown and age_ms >= self._deletion_delay_ms and now_ms >= row.keep_until_ms:
                 garbage.append(row.path)
             elif row.path not in unknown and age_ms >= forget_delay_ms:
                 forgotten.append(row.number)

@@ -99,14 +99,16 @@ class Uploader:
         if not self._lock.locked():
             self._pending = _PendingObject()
 
-    async def add_heartbeat(self) -> int:
+    async def add_heartbeat(self, deletion_delay_ms: int) -> int:
         """Add an empty object, and return its number. No earlier object can gain references afterwards.
 
         The object shows a copy of this cluster that the original is running. It is uploaded only if there is data that
-        the copy could delete.
+        the copy could delete. The caller must add the next one within half of ``deletion_delay_ms``.
         """
         async with self._lock:
-            row = await self._add_row(0, ())
+            if self._group.is_writable_leader and any(map(self._is_cut, self._pending.extents)):
+                await self._upload_pending()  # The sweep rewrites only the blocks of earlier objects.
+            row = await self._add_row(0, (), deletion_delay_ms=deletion_delay_ms)
             if self._view.bucket_state().live_objects:
                 await self._put(row, b"", [])
             return row.number
@@ -164,6 +166,12 @@ class Uploader:
                     break
         await proposals.drain()
 
+    def _is_cut(self, extent: ColdExtent) -> bool:
+        """Return whether a part of a pending block has been deleted, but not all of it."""
+        if (meta := self._view.meta(extent.block.ref)) is None:
+            return False
+        return 0 < meta.stored_bytes_upto(extent.end) - meta.stored_bytes_upto(extent.start) < extent.end - extent.start
+
     def _is_needed(self, command: Offload) -> bool:
         """Return False if replicas would ignore the command. Its key could put erased data back into their logs."""
         extent = command.extent
@@ -173,12 +181,14 @@ class Uploader:
         may_be_cut = extent.end <= meta.cold_upto or command.last_purge == self._view.group_state().last_purge
         return stored_bytes > 0 if may_be_cut else stored_bytes == extent.end - extent.start
 
-    async def _add_row(self, size: int, blocks: tuple[BlockId, ...], sha256: bytes = b"") -> ObjectRow:
+    async def _add_row(
+        self, size: int, blocks: tuple[BlockId, ...], sha256: bytes = b"", deletion_delay_ms: int = 0
+    ) -> ObjectRow:
         prefix = await self._owner.confirm()
         number = self._view.bucket_state().last_object + 1
         # The random part keeps a copy of this cluster from overwriting the object.
         row = ObjectRow(number, prefix, f"{number:012}-{self._rng.getrandbits(64):016x}", size, sha256=sha256)
-        await self._group.propose(AddObject(row, blocks), COMMAND_OVERHEAD_BYTES + 32 * len(blocks))
+        await self._group.propose(AddObject(row, blocks, deletion_delay_ms), COMMAND_OVERHEAD_BYTES + 32 * len(blocks))
         self._check_newest(row)
         return row
 

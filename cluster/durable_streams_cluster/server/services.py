@@ -18,8 +18,9 @@ from durable_streams_cluster.admin.traffic import TrafficSampler
 from durable_streams_cluster.admin.usage import UsageLister
 from durable_streams_cluster.admin.write_mode import WriteModeSetter
 from durable_streams_cluster.api.shards import ShardCalls
+from durable_streams_cluster.cold_tier.checks import check_no_cold_data
 from durable_streams_cluster.cold_tier.ownership import Placement
-from durable_streams_cluster.cold_tier.tier import ColdTier, check_no_cold_data
+from durable_streams_cluster.cold_tier.tier import READ_ONLY_TASKS, ColdTier
 from durable_streams_cluster.common.errors import DiskUnresponsive
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.config.node import Config
@@ -57,6 +58,7 @@ from durable_streams_cluster.storage import data_dir
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.kv import Kv
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
+from durable_streams_cluster.telemetry.supervisor import Task
 from durable_streams_cluster.transport.interface import NullTransport
 
 log = logging.getLogger(__name__)
@@ -228,7 +230,8 @@ class NodeServices(Generic[F]):
                 rng=rng,
             )
             metrics.register(self.cold_tier.collect_metrics)
-            leader_tasks |= self.cold_tier.leader_tasks
+            for name, task in self.cold_tier.leader_tasks.items():
+                leader_tasks[name] = partial(self._run_if_started, task)
         elif config.pack_after_s is not None:
             packer = Packer(driver.group, config.policies, config.pack_after_s)
             metrics.register(packer.collect_metrics)
@@ -246,6 +249,7 @@ class NodeServices(Generic[F]):
                 **features.tasks,
             },
             leader_tasks=leader_tasks,
+            read_only_tasks=READ_ONLY_TASKS,
         )
 
         app = self.app = HttpApp(
@@ -317,7 +321,8 @@ class NodeServices(Generic[F]):
                 is_shard=sharded is not None,
             )
             if isinstance(kv, RocksKv):
-                checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity, bucket)
+                losses = self.cold_tier.losses if self.cold_tier is not None else None
+                checkpoints = CheckpointService(Path(config.data_dir), kv, driver, stored_identity, bucket, losses)
         admin_backend = AdminBackend(
             shards=ShardAdmin(
                 shards=shards,
@@ -351,7 +356,7 @@ class NodeServices(Generic[F]):
 
         Raises:
             ConfigError: The HTTP address is unavailable, the cluster has another shard number or shard count, or the
-                bucket is wrong.
+                bucket does not match the data directory.
         """
         if self.cold_tier is not None:
             await self.cold_tier.check_access()
@@ -374,10 +379,14 @@ class NodeServices(Generic[F]):
         # A node that has just joined learns only now which shard its cluster is.
         check_assignment(self.driver.group.view.group_state(), self._config.shard, self._config.shards)
         if self.cold_tier is not None:
-            await self.cold_tier.check_url()
+            await self.cold_tier.check_data()
         else:
             check_no_cold_data(self.driver.group.view.bucket_state())
         self._has_caught_up = True
+
+    async def _run_if_started(self, task: Task) -> None:
+        if self._has_caught_up:
+            await task()
 
     async def _wait_until_serving(self) -> None:
         if self.sharded is not None:

@@ -5,7 +5,7 @@ Cluster time is a monotonic clock that the leader replicates through the Raft lo
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from durable_streams_cluster.api.future import WriteFuture
@@ -45,6 +45,7 @@ class BackgroundTasks:
         end_live_reads: Callable[[], None],
         tasks: Mapping[str, Task],
         leader_tasks: Mapping[str, Task],
+        read_only_tasks: Collection[str] = (),
     ) -> None:
         """Create the runner; :meth:`run` starts the tasks.
 
@@ -54,11 +55,13 @@ class BackgroundTasks:
             end_live_reads: Closes all reads that wait for new data, so that their clients reconnect to another node.
             tasks: Tasks that every node runs until they are cancelled, by name.
             leader_tasks: Tasks that the active leader calls once per second unless the shard is read-only, by name.
+            read_only_tasks: The names of the leader tasks that are also called while the shard is read-only.
         """
         self._group = group
         self._streams = streams
         self._end_live_reads = end_live_reads
         self._tasks = tasks
+        self._read_only_tasks = read_only_tasks
         self._leader_tasks = {
             "expiry": self.expire_streams,
             "retention": streams.retention.run_round,
@@ -79,7 +82,7 @@ class BackgroundTasks:
                 "lag-monitor": self._monitor_lag,
                 "writer-leases": self._streams.leases.run,
                 "remote-usage": self._streams.remote_usage.run,
-                **{name: partial(self._run_on_leader, task) for name, task in self._leader_tasks.items()},
+                **{name: partial(self._run_on_leader, name, task) for name, task in self._leader_tasks.items()},
                 **self._tasks,
             }
         )
@@ -109,10 +112,10 @@ class BackgroundTasks:
                 if self._group.leader is not None:
                     self._end_live_reads()
 
-    async def _run_on_leader(self, task: Task) -> None:
+    async def _run_on_leader(self, name: str, task: Task) -> None:
         while True:
             await asyncio.sleep(INTERVAL_S)
-            if self._group.is_writable_leader:
+            if self._group.is_writable_leader or (name in self._read_only_tasks and self._group.is_active_leader):
                 await task()
 
     async def expire_streams(self) -> None:

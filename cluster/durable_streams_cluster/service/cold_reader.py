@@ -6,13 +6,14 @@ slow bucket delays only the operations that need it.
 """
 
 import asyncio
+import contextlib
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TypeVar
 
-from durable_streams_cluster.common.errors import DataLoss, Overloaded, Unavailable
+from durable_streams_cluster.common.errors import ClusterError, DataLoss, Overloaded, Unavailable
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.common.named_limits import Limit, Usage
 from durable_streams_cluster.common.single_flight import retrieve_exception
@@ -21,6 +22,7 @@ from durable_streams_cluster.driver.handle import GroupHandle
 from durable_streams_cluster.storage.bucket import Bucket, decrypt_block
 from durable_streams_cluster.storage.stream_reader import BlockMissing
 from durable_streams_cluster.streams import read
+from durable_streams_cluster.streams.commands import MarkObject
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.objects import ColdExtent
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
@@ -60,7 +62,7 @@ class ColdReader:
         self._downloads: dict[bytes, asyncio.Task[None]] = {}
         """The running download of each block, by the block's key."""
         self._holders = Counter[bytes]()
-        self._held_bytes = self._cached_bytes = self.lost_count = 0
+        self._held_bytes = self._cached_bytes = self._lost_count = 0
         self._large_bytes = 0
         """The memory of the large blocks that are held, which ``_held_bytes`` excludes."""
         self._released = asyncio.Event()
@@ -100,7 +102,7 @@ class ColdReader:
                 await self._load(window, held)
                 if extent.key not in self._blocks:
                     if extent.key in failed_keys:
-                        raise self.report_lost(extent)
+                        raise await self.report_lost(extent)
                     failed_keys.add(extent.key)
                     await self._group.read_barrier()  # A lagging replica may refer to an object that was deleted.
         finally:
@@ -129,12 +131,15 @@ class ColdReader:
         content = await self._bucket.get(row.path, start, end) if row is not None else b""
         return [decrypt_block(extent, content, start) for extent in extents]
 
-    def report_lost(self, extent: ColdExtent) -> DataLoss:
-        """Count and log a block that is missing or damaged, and return the error for the client."""
-        self.lost_count += 1
+    async def report_lost(self, extent: ColdExtent) -> DataLoss:
+        """Report a block that is missing or damaged, mark its object, and return the error for the client."""
+        self._lost_count += 1
         meta, row = self._view.meta(extent.block.ref), self._view.object_row(extent.object_number)
         fields = {"path": meta and meta.path, "start": extent.start, "end": extent.end, "object": row and row.path}
         log.error("block is missing from the bucket or damaged", extra={"fields": fields})
+        if row is not None and not row.is_lost:
+            with contextlib.suppress(ClusterError):  # The next read of the block tries again.
+                await self._group.propose(MarkObject(row.number))
         return DataLoss(
             "cannot read old data: it is missing from the bucket or damaged; the server log names the object"
         )
@@ -142,7 +147,7 @@ class ColdReader:
     def collect_metrics(self) -> Iterator[Metric]:
         """Yield the reader's metric families."""
         lost_help = "Attempts to read a block that is missing from the bucket or damaged."
-        yield counter("bucket_lost_blocks", lost_help, self.lost_count)
+        yield counter("bucket_lost_blocks", lost_help, self._lost_count)
         yield gauge(
             "bucket_cache_bytes", "Memory of the blocks that were downloaded from the bucket.", self._cached_bytes
         )

@@ -89,17 +89,15 @@ class DataDir:
             CorruptData: The ``format`` file is corrupt, or is missing although the directory holds data.
         """
         directory = cls.lock(path)
-        if (directory.path / RESTORE_DIR).exists():
-            directory.close()
-            raise StorageError(
-                f"a restore into {directory.path} was interrupted. Next step: run the same durable-streams admin "
-                "restore command again. The directory has no usable data until that has finished"
-            )
         try:
+            check_usable(directory.path)
             for leftover in (directory.checkpoint, directory.path / INSPECT_DIR):
                 if leftover.exists():  # A process exited during a backup or during crash recovery.
                     shutil.rmtree(leftover)
-            directory._check_format()
+            if not (directory.path / "format").exists():
+                # The purge number of an earlier store would make this one report purges that it has not run.
+                (directory.path / ERASED_FILE).unlink(missing_ok=True)
+                _write_format(directory.path / "format", SUPPORTED_FORMATS[0])
         except OSError as error:
             directory.close()
             raise StorageError(_describe_error(directory.path, error)) from error
@@ -118,36 +116,47 @@ class DataDir:
                 os.close(self._lock_fd)
             self._lock_fd = None
 
-    def _check_format(self) -> None:
-        path = self.path / "format"
-        try:
-            text = path.read_bytes()
-        except FileNotFoundError:
-            if present := [entry.name for entry in (self.db, self.synced_batch) if entry.exists()]:
-                raise CorruptData(
-                    f"{path} is missing although {self.path} contains {' and '.join(present)}. The file was deleted, "
-                    "or the directory is an incomplete copy. Next step: restore the file from the same source as the "
-                    "rest of the directory."
-                ) from None
-            # The purge number of an earlier store would make this one report purges that it has not run.
-            (self.path / ERASED_FILE).unlink(missing_ok=True)
-            _write_format(path, SUPPORTED_FORMATS[0])
-            return
-        try:
-            version = _parse_format(text)
-        except ValueError as error:
+
+def check_usable(directory: Path) -> None:
+    """Verify that a directory is new or has a format that this build can read. This changes nothing.
+
+    Raises:
+        StorageError: A newer version wrote the directory, or a restore was interrupted.
+        CorruptData: The ``format`` file is corrupt, or is missing although the directory holds data.
+    """
+    if (directory / RESTORE_DIR).exists():
+        raise StorageError(
+            f"a restore into {directory} was interrupted. Next step: run the same durable-streams admin "
+            "restore command again. The directory has no usable data until that has finished"
+        )
+    path = directory / "format"
+    try:
+        text = path.read_bytes()
+    except FileNotFoundError:
+        if present := [name for name in ("db", "synced-batch") if (directory / name).exists()]:
             raise CorruptData(
-                f"{path} is corrupt: {error}. Nothing was changed. Next step: if the rest of {self.path} is intact, "
-                f'write {{"format": {SUPPORTED_FORMATS[-1]}}} to the file. Otherwise, restore the directory from a '
-                "backup or, in a cluster, start the node on a new --data-dir, so that it rejoins."
-            ) from error
-        if version not in SUPPORTED_FORMATS:
-            raise StorageError(
-                f"{path} specifies data format {version!r}; this version reads up to {SUPPORTED_FORMATS[-1]}. "
-                "Nothing was changed. Next step: start the version of durable-streams-cluster that wrote it, or a "
-                "newer one. If no other version has used this directory, the file is corrupt: restore the directory "
-                "from a backup or, in a cluster, start the node on a new --data-dir, so that it rejoins."
-            )
+                f"{path} is missing although {directory} contains {' and '.join(present)}. The file was deleted, "
+                "or the directory is an incomplete copy. Next step: restore the file from the same source as the "
+                "rest of the directory."
+            ) from None
+        return
+    except OSError as error:
+        raise StorageError(_describe_error(directory, error)) from error
+    try:
+        version = _parse_format(text)
+    except ValueError as error:
+        raise CorruptData(
+            f"{path} is corrupt: {error}. Nothing was changed. Next step: if the rest of {directory} is intact, "
+            f'write {{"format": {SUPPORTED_FORMATS[-1]}}} to the file. Otherwise, restore the directory from a '
+            "backup or, in a cluster, start the node on a new --data-dir, so that it rejoins."
+        ) from error
+    if version not in SUPPORTED_FORMATS:
+        raise StorageError(
+            f"{path} specifies data format {version!r}; this version reads up to {SUPPORTED_FORMATS[-1]}. "
+            "Nothing was changed. Next step: start the version of durable-streams-cluster that wrote it, or a "
+            "newer one. If no other version has used this directory, the file is corrupt: restore the directory "
+            "from a backup or, in a cluster, start the node on a new --data-dir, so that it rejoins."
+        )
 
 
 def shard_data_dir(root: Path, shard: int, shards: int) -> Path:

@@ -322,6 +322,8 @@ class AddObject(msgspec.Struct, frozen=True, array_like=True, tag=62):
 
     row: ObjectRow
     blocks: tuple[BlockId, ...]
+    deletion_delay_ms: int = 0
+    """Set for a heartbeat. The proposer promises to add the next one within half of this time."""
     path: ClassVar[str] = ""
 
 
@@ -341,10 +343,11 @@ class RetireObject(msgspec.Struct, frozen=True, array_like=True, tag=64):
     path: ClassVar[str] = ""
 
 
-class RepairObject(msgspec.Struct, frozen=True, array_like=True, tag=67):
-    """Mark an object as damaged, and make the next sweep due."""
+class MarkObject(msgspec.Struct, frozen=True, array_like=True, tag=67):
+    """Mark a live object as lost, which means missing or damaged, or as intact again."""
 
     number: int
+    is_lost: bool = True
     path: ClassVar[str] = ""
 
 
@@ -356,10 +359,11 @@ class ForgetObject(msgspec.Struct, frozen=True, array_like=True, tag=65):
 
 
 class FinishSweep(msgspec.Struct, frozen=True, array_like=True, tag=66):
-    """Set ``BucketState.swept_wall_ms``, or raise ``BucketState.rewritten_purge``. A value of 0 changes nothing."""
+    """Record the progress of a sweep or a purge in the ``BucketState``. A value of 0 changes nothing."""
 
     started_wall_ms: int = 0
     purge: int = 0
+    rewritten_wall_ms: int = 0
     path: ClassVar[str] = ""
 
 
@@ -516,7 +520,7 @@ Each addresses the stream at its ``path``. The leader first expires that stream 
 rejects the command if the path belongs to another shard or is reserved by a fork intent.
 """
 
-BucketCommand = ClaimPrefix | AddObject | Offload | RetireObject | RepairObject | ForgetObject | FinishSweep
+BucketCommand = ClaimPrefix | AddObject | Offload | RetireObject | MarkObject | ForgetObject | FinishSweep
 
 InternalCommand = (
     ExpireLease
@@ -588,7 +592,7 @@ class CommandProperties(msgspec.Struct, Generic[C], frozen=True, kw_only=True):
     is_recovery_step: bool = False
     """Whether a shard may propose the command before it has finished its unsafe recovery."""
     is_allowed_while_read_only: bool = False
-    """Whether a read-only shard applies the command, because reads, backups or its startup need it."""
+    """Whether a read-only shard applies the command, because reads, backups, heartbeats or its startup need it."""
     node_only_fields: tuple[str, ...] = ()
     """The fields that a gateway must leave at None or False."""
 
@@ -662,11 +666,11 @@ COMMAND_PROPERTIES: Final[Mapping[type, CommandProperties[Any]]] = {
         consumes_disk_space=lambda c: bool(c.records),
     ),
     Pack: CommandProperties[Pack](other_bytes=lambda c: len(c.block), is_expensive_to_apply=_always),
-    ClaimPrefix: CommandProperties[ClaimPrefix](other_bytes=_encoded_bytes),
-    AddObject: CommandProperties[AddObject](other_bytes=_encoded_bytes),
+    ClaimPrefix: CommandProperties[ClaimPrefix](other_bytes=_encoded_bytes, is_allowed_while_read_only=True),
+    AddObject: CommandProperties[AddObject](other_bytes=_encoded_bytes, is_allowed_while_read_only=True),
     Offload: CommandProperties[Offload](is_expensive_to_apply=_always),
     RetireObject: CommandProperties[RetireObject](),
-    RepairObject: CommandProperties[RepairObject](),
+    MarkObject: CommandProperties[MarkObject](is_allowed_while_read_only=True),
     ForgetObject: CommandProperties[ForgetObject](),
     FinishSweep: CommandProperties[FinishSweep](),
     AssignSlots: CommandProperties[AssignSlots](is_recovery_step=True, is_allowed_while_read_only=True),

@@ -57,8 +57,10 @@ class ObjectRow(msgspec.Struct, frozen=True, array_like=True):
     """The cluster time at which the object was found to hold no live block."""
     sha256: bytes = b""
     """The digest of the content, with which backups and restores check an object without decrypting it."""
-    is_damaged: bool = False
-    """Whether a backup has found the object to be missing or damaged. The sweep then moves its intact blocks."""
+    is_lost: bool = False
+    """Whether the object is live, but was found to be missing or damaged. The sweep then moves its intact blocks."""
+    keep_until_ms: int = 0
+    """``BucketState.keep_until_ms`` at the time of the retirement."""
 
     @property
     def path(self) -> str:
@@ -97,3 +99,11 @@ class BucketState(msgspec.Struct, frozen=True, array_like=True):
     """The number of the last purge for which all cut blocks have been rewritten."""
     old_prefixes: tuple[str, ...] = ()
     """The prefixes from which the group has inherited objects when it last changed its prefix."""
+    lost_objects: int = 0
+    """The number of live objects that are marked as lost."""
+    deletion_delay_ms: int = 0
+    """The deletion delay of the leader that added the last heartbeat."""
+    keep_until_ms: int = 0
+    """The cluster time by which the next heartbeat is certain to exist, even if this state belongs to a copy."""
+    rewritten_wall_ms: int = 0
+    """All blocks that were cut before this time have been rewritten."""

@@ -15,8 +15,8 @@ from durable_streams_cluster.streams.commands import (
     ClaimPrefix,
     FinishSweep,
     ForgetObject,
+    MarkObject,
     Offload,
-    RepairObject,
     RetireObject,
     Stamp,
 )
@@ -117,22 +117,26 @@ def apply_command(view: StreamView, command: BucketCommand, stamp: Stamp) -> lis
         case AddObject(row=row):
             if row.number != state.last_object + 1 or row.prefix != state.claim.prefix:
                 return []
+            if delay_ms := command.deletion_delay_ms:
+                keep_until_ms = max(state.keep_until_ms, stamp.cluster_ms + delay_ms)
+                state = replace(state, deletion_delay_ms=delay_ms, keep_until_ms=keep_until_ms)
             return [PutObject(row, command.blocks), PutBucketState(replace(state, last_object=row.number))]
         case Offload():
             return _offload(view, state, command)
         case RetireObject():
             return _retire_object(view, state, command.number, stamp)
-        case RepairObject():
-            damaged = view.object_row(command.number)
-            if damaged is None:
-                return []
-            return [PutObject(replace(damaged, is_damaged=True)), PutBucketState(replace(state, swept_wall_ms=0))]
+        case MarkObject():
+            return _mark_object(view, state, command)
         case ForgetObject():
             return [DropObject(command.number)]
         case FinishSweep():
-            swept_wall_ms = command.started_wall_ms or state.swept_wall_ms
-            purge = max(state.rewritten_purge, command.purge)
-            return [PutBucketState(replace(state, swept_wall_ms=swept_wall_ms, rewritten_purge=purge))]
+            state = replace(
+                state,
+                swept_wall_ms=command.started_wall_ms or state.swept_wall_ms,
+                rewritten_purge=max(state.rewritten_purge, command.purge),
+                rewritten_wall_ms=command.rewritten_wall_ms or state.rewritten_wall_ms,
+            )
+            return [PutBucketState(state)]
 
 
 def _claim_prefix(state: BucketState, command: ClaimPrefix) -> list[Write]:
@@ -186,6 +190,14 @@ def _offload(view: StreamView, state: BucketState, command: Offload) -> list[Wri
     return writes
 
 
+def _mark_object(view: StreamView, state: BucketState, command: MarkObject) -> list[Write]:
+    row = view.object_row(command.number)
+    if row is None or not row.is_live or row.is_lost == command.is_lost:
+        return []
+    state = replace(state, lost_objects=state.lost_objects + (1 if command.is_lost else -1))
+    return [PutObject(replace(row, is_lost=command.is_lost)), PutBucketState(state)]
+
+
 def _retire_object(view: StreamView, state: BucketState, number: int, stamp: Stamp) -> list[Write]:
     row = view.object_row(number)
     if row is None or row.retired_ms is not None:
@@ -196,5 +208,7 @@ def _retire_object(view: StreamView, state: BucketState, number: int, stamp: Sta
             live_objects=state.live_objects - 1,
             live_bytes=state.live_bytes - row.size,
             inherited_objects=state.inherited_objects - (row.prefix != state.claim.prefix),
+            lost_objects=state.lost_objects - row.is_lost,
         )
-    return [PutObject(replace(row, retired_ms=stamp.cluster_ms), ()), PutBucketState(state)]
+    retired = replace(row, retired_ms=stamp.cluster_ms, is_lost=False, keep_until_ms=state.keep_until_ms)
+    return [PutObject(retired, ()), PutBucketState(state)]

@@ -208,13 +208,16 @@ groups:
             The node is about to miss the erase-within deadline, or has missed it. `durable-streams admin purge` shows
             the step at which its erasure cycle waits.
       - alert: DurableStreamsBucketBlocksLost
-        expr: sum by (namespace, job, shard) (increase(durable_streams_bucket_lost_blocks_total[1h])) > 0
+        # The counter also covers a single node that reads from the wrong store.
+        expr: >-
+          max by (namespace, job, shard) (durable_streams_bucket_lost_objects) > 0
+          or sum by (namespace, job, shard) (increase(durable_streams_bucket_lost_blocks_total[5m])) > 0
         labels: {severity: critical}
         annotations:
           summary: "Acknowledged data{{ with $labels.shard }} of shard {{ . }}{{ end }} is missing from the bucket or damaged."
           description: >-
-            Reads of that data fail with data_loss. The log names the object. Stop whatever deletes objects, such as a
-            lifecycle rule, and put the object back.
+            Reads of that data fail with data_loss. Stop whatever deletes objects, such as a lifecycle rule, and run
+            `durable-streams admin repair-bucket`.
       - alert: DurableStreamsBucketUploadsStalled
         expr: max by (namespace, job, shard) (durable_streams_bucket_upload_age_seconds) > 600
         for: 5m

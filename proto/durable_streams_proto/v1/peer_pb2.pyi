@@ -424,8 +424,10 @@ class BucketStatus(_message.Message):
     LIVE_BYTES_FIELD_NUMBER: _builtins.int
     INHERITED_OBJECTS_FIELD_NUMBER: _builtins.int
     UPLOAD_FAILING_FIELD_NUMBER: _builtins.int
-    LOST_BLOCKS_FIELD_NUMBER: _builtins.int
+    LOST_OBJECTS_FIELD_NUMBER: _builtins.int
     OLD_PREFIXES_FIELD_NUMBER: _builtins.int
+    READ_FAILING_FIELD_NUMBER: _builtins.int
+    SWEEP_FAILING_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The member's `bucket` setting."""
     prefix: _builtins.str
@@ -437,8 +439,12 @@ class BucketStatus(_message.Message):
     """The live objects under other prefixes. Those prefixes are needed until this is 0."""
     upload_failing: _builtins.bool
     """Whether an attempt of the member's running upload has failed. Only the leader uploads."""
-    lost_blocks: _builtins.int
-    """The member's attempts to read a missing or damaged block since it started."""
+    lost_objects: _builtins.int
+    """The live objects that are missing from the bucket or damaged."""
+    read_failing: _builtins.bool
+    """Whether the member's last probe of the bucket has failed. Each member reads one byte every 5 seconds."""
+    sweep_failing: _builtins.bool
+    """Whether the member's last sweep has failed. Only the leader sweeps."""
     @_builtins.property
     def old_prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The prefixes from which the shard has inherited objects. After a split, several shards share an old prefix."""
@@ -452,12 +458,14 @@ class BucketStatus(_message.Message):
         live_bytes: _builtins.int = ...,
         inherited_objects: _builtins.int = ...,
         upload_failing: _builtins.bool = ...,
-        lost_blocks: _builtins.int = ...,
+        lost_objects: _builtins.int = ...,
         old_prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        read_failing: _builtins.bool = ...,
+        sweep_failing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["inherited_objects", b"inherited_objects", "live_bytes", b"live_bytes", "live_objects", b"live_objects", "lost_blocks", b"lost_blocks", "old_prefixes", b"old_prefixes", "prefix", b"prefix", "upload_failing", b"upload_failing", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inherited_objects", b"inherited_objects", "live_bytes", b"live_bytes", "live_objects", b"live_objects", "lost_objects", b"lost_objects", "old_prefixes", b"old_prefixes", "prefix", b"prefix", "read_failing", b"read_failing", "sweep_failing", b"sweep_failing", "upload_failing", b"upload_failing", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,8 +2,11 @@
 
 import json
 
+import pytest
+
 from durable_streams_client.cli import admin_output
 from durable_streams_proto.v1.admin_pb2 import StatusResponse
+from durable_streams_proto.v1.peer_pb2 import BucketStatus
 from tests.client.fake_admin import GIB, status
 
 # The expected tables are wider than the line limit.
@@ -132,12 +135,13 @@ def test_status_shows_latest_bucket_state_and_problems_of_all_members() -> None:
     summary = "bucket: s3://b/p, prefix objects-1, 130 live objects, 2,048.0 MiB"
     assert [line for line in admin_output.status_text(response).splitlines() if "bucket" in line] == [summary]
 
-    leader.inherited_objects, leader.upload_failing, leader.lost_blocks, learner.lost_blocks = 5, True, 1, 2
+    leader.MergeFrom(BucketStatus(inherited_objects=5, upload_failing=True, lost_objects=2))
+    learner.lost_objects = 2
     assert [line for line in admin_output.status_text(response).splitlines() if "bucket" in line] == [
         summary,
         "bucket: the old prefix is still needed for 5 inherited objects",
+        "bucket: 2 objects are missing or damaged; the logs name them",
         "bucket: uploads are failing; the leader's log has the cause",
-        "bucket: 3 reads found a missing or damaged block; the logs name the objects",
     ]
     assert json.loads(admin_output.status_json(response))["bucket"] == {
         "url": "s3://b/p",
@@ -146,9 +150,30 @@ def test_status_shows_latest_bucket_state_and_problems_of_all_members() -> None:
         "live_bytes": 2 * GIB,
         "inherited_objects": 5,
         "upload_failing": True,
-        "lost_blocks": 3,
+        "lost_objects": 2,
+        "read_failing": False,
+        "sweep_failing": False,
         "old_prefixes": [],
     }
+
+
+@pytest.mark.parametrize(
+    ("bucket", "next_step"),
+    [
+        (BucketStatus(lost_objects=1, upload_failing=True), "admin repair-bucket"),
+        (BucketStatus(read_failing=True), "config check"),
+        (BucketStatus(upload_failing=True), "config check"),
+        (BucketStatus(sweep_failing=True), "config check"),
+    ],
+)
+def test_status_fails_for_bucket_problem_of_any_shard(bucket: BucketStatus, next_step: str) -> None:
+    response = two_shards()
+    response.shards[1].members[0].report.bucket.inherited_objects = 1
+    assert admin_output.bucket_failure(response) is None
+    response.shards[1].members[0].report.bucket.MergeFrom(bucket)
+    failure = admin_output.bucket_failure(response) or ""
+    assert "shard 1. Next step" in failure
+    assert next_step in failure
 
 
 def two_shards() -> StatusResponse:

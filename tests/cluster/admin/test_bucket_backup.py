@@ -203,6 +203,37 @@ def test_backup_fails_if_object_is_corrupt_or_missing(original: Deployment, tmp_
     assert not operations.list_backups(FileRepository(tmp_path)).backups
 
 
+def test_final_backup_is_refused_while_object_is_missing(original: Deployment, capsys: Capture) -> None:
+    path = original.objects()[0]
+    content = path.read_bytes()
+    node = original.node
+    target = ("--target", f"{LOOPBACK}:{node.ports['grpc']}")
+    with mock.patch.dict(node.settings, erase_within="7d"), running(node):
+        assert main.main(["config", "check", "--data-dir", str(original.data)], environ={}) == 2
+        assert "is not set, but this cluster keeps old data" in capsys.readouterr().err
+        path.unlink()
+        for _ in range(2):  # The first attempt normally finds the loss, and the second knows of it.
+            assert admin("backup", "create", original.repository, "--final", *target) == 1
+            assert "admin repair-bucket" in capsys.readouterr().err
+        assert admin("status", *target) == 1
+        assert "admin repair-bucket" in capsys.readouterr().err
+        httpx.put(node.stream("still-writable")).raise_for_status()
+        path.write_bytes(content)
+        wait_until(lambda: admin("status", *target) == 0, "the object is still reported as lost")
+        assert admin("backup", "create", original.repository, "--final", *target) == 0
+
+
+def test_config_check_compares_bucket_with_store(original: Deployment, tmp_path: Path, capsys: Capture) -> None:
+    def check(bucket: Path) -> int:
+        return main.main(["config", "check", "--data-dir", str(original.data), "--bucket", str(bucket)], environ={})
+
+    files = {path: path.stat().st_mtime_ns for path in original.data.rglob("*")}
+    assert check(original.bucket) == 0
+    assert check(tmp_path) == 2
+    assert "lacks the object" in capsys.readouterr().err
+    assert {path: path.stat().st_mtime_ns for path in original.data.rglob("*")} == files
+
+
 def test_restore_requires_usable_bucket_before_it_writes_anything(
     original: Deployment, tmp_path: Path, capsys: Capture
 ) -> None:

@@ -1,17 +1,20 @@
-"""The purge request on several shards."""
+"""The purge request on several shards, and the erasure of data in a bucket."""
 
 import asyncio
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from durable_streams_cluster.admin.erasure import AWAIT_UNPINS, PurgeRequester
+from durable_streams_cluster.admin.erasure import AWAIT_UNPINS, Eraser, PurgeRequester
 from durable_streams_cluster.common.limits import MAX_FORK_DEPTH
-from durable_streams_cluster.streams.commands import ConfirmUnpin, Delete, Fork
+from durable_streams_cluster.streams.commands import ConfirmUnpin, Delete, Fork, Trim
 from durable_streams_cluster.streams.outcomes import Created
 from durable_streams_proto.v1.admin_pb2 import PurgeRequest, PurgeResponse
+from tests.cluster.cold_tier.harness import BODY, DELAY_S, start_cold_node
 from tests.support.sharded import Deployment, running_shards
-from tests.support.virtual_time_node import create
+from tests.support.virtual_time_node import SimulatedClock, create
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -70,3 +73,26 @@ async def test_purge_waits_for_longest_cascade_although_every_outbox_appears_emp
         response = await requesters[0].purge(PurgeRequest())
         assert [shard.number for shard in response.shards] == [1, 1]
         assert [path for node, path in chain if node.group.view.find(path)] == []
+
+
+async def test_erasure_age_covers_trim_that_waits_for_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def age_s() -> float:
+        return next(eraser.collect_metrics()).samples[0].value
+
+    node, within_s = await start_cold_node(), 4 * DELAY_S
+    await node.write("chat")
+    await node.offload()
+    await node.sweep()
+    await node.streams.submit(Trim("chat", None, len(BODY), node.meta("chat").generation))
+    (tmp_path / "erased").touch()
+    kv = mock.Mock(**{"start_erasure.return_value.progress": ""})
+    monkeypatch.setattr(asyncio, "to_thread", mock.AsyncMock())
+    eraser = Eraser(directory=tmp_path, kv=kv, driver=node.driver, clock=SimulatedClock(), within_s=within_s)
+    task = asyncio.create_task(eraser.run())
+    await asyncio.sleep(1.1 * within_s)
+    assert kv.start_erasure.call_count == 3, "the cycles continue without a sweep"
+    assert age_s() > within_s
+    await node.tier.sweeper.sweep()
+    await asyncio.sleep(5)
+    assert age_s() < 10
+    task.cancel()

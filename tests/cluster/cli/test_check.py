@@ -30,6 +30,8 @@ NODE_FAULTS = [
     ({"DATA_DIR": "two-shards", "SHARDS": "2", "NODE": "n2"}, 2, "belongs to node n1, but this node is n2"),
     ({"DATA_DIR": "one-shard", "SHARDS": "2"}, 2, "holds one shard, not 2"),
     ({"DATA_DIR": "one-shard", "NODE": "n2"}, 2, "belongs to node n1, but this node is n2"),
+    ({"DATA_DIR": "interrupted"}, 1, "was interrupted"),
+    ({"DATA_DIR": "newer"}, 1, "specifies data format 99"),
     ({"DATA_DIR": "text"}, 1, "not a directory"),
 ]
 GATEWAY_FAULTS = [
@@ -48,6 +50,9 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for name in ("one-shard", "two-shards/shard-0-of-2", "two-shards/shard-1-of-2"):
         DataDir.open(Path(name)).close()
         IdentityFile(Path(name)).write(StoredIdentity(NodeId("n1"), 1))
+    Path("interrupted/restoring").mkdir(parents=True)
+    Path("newer").mkdir()
+    Path("newer/format").write_text('{"format": 99}')
     root = logging.getLogger()
     before = (root.handlers[:], root.level, logging.raiseExceptions)
     yield

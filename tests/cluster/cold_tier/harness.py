@@ -8,7 +8,7 @@ from random import Random
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page
 from durable_streams_cluster.cold_tier.ownership import Placement
-from durable_streams_cluster.cold_tier.tier import ColdTier
+from durable_streams_cluster.cold_tier.tier import READ_ONLY_TASKS, ColdTier
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.limits import Limits
 from durable_streams_cluster.config.prefix_policies import parse_policies
@@ -95,6 +95,7 @@ class ColdNode:
         prefixes: str = "",
         limits: Limits | None = None,
         seed: int = 0,
+        delay_s: float = DELAY_S,
     ) -> None:
         self.bucket, self.kv, self.placement = bucket, kv, placement
         clock, limits, policies = SimulatedClock(), limits or Limits(), parse_policies(prefixes)
@@ -112,7 +113,7 @@ class ColdNode:
         )
         self.tier = ColdTier(
             config=replace(
-                CONFIG, bucket=url, pack_after_s=AGE_S, erase_within_s=4 * DELAY_S, policies=policies, limits=limits
+                CONFIG, bucket=url, pack_after_s=AGE_S, erase_within_s=4 * delay_s, policies=policies, limits=limits
             ),
             group=self.group,
             bucket=bucket,
@@ -159,6 +160,13 @@ class ColdNode:
         for _ in range(count):
             await asyncio.sleep(DELAY_S / 2)
             await self.tier.sweeper.sweep()
+
+    async def run_tasks(self, seconds: int) -> None:
+        """Call the tasks that also run on a read-only shard once per second, as the active leader does."""
+        for _ in range(seconds):
+            await asyncio.sleep(1)
+            for name in READ_ONLY_TASKS:
+                await self.tier.leader_tasks[name]()
 
     async def content(self, path: str, start: Offset | OffsetSentinel = OffsetSentinel.START) -> bytes:
         """Read a stream to its tail."""

@@ -102,7 +102,7 @@ async def test_every_kind_of_read_reports_the_error(
             async with node.client(transport) as client:
                 with pytest.raises(DataLossError if fault == "loss" else UnavailableError):
                     await client.stream(COLD).read(timeout_s=0.5)
-        assert bool((await node.wait_for_status(bool))["lostBlocks"]) == (fault == "loss")
+        assert bool((await node.wait_for_status(bool))["lostObjects"]) == (fault == "loss")
 
 
 @nightly
@@ -193,7 +193,9 @@ async def test_status_reports_failing_uploads_until_they_succeed(
             "liveBytes": stored.stat().st_size,
             "inheritedObjects": 0,
             "uploadFailing": False,
-            "lostBlocks": 0,
+            "readFailing": False,
+            "sweepFailing": False,
+            "lostObjects": 0,
         }
         fail_requests(monkeypatch, "put")
         await client.stream(LIVE, content_type=JSON).append("x" * 5000)

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
+from durable_streams_cluster.cold_tier.checks import ACCEPT_LOSS_FILE, check_no_cold_data
 from durable_streams_cluster.cold_tier.ownership import Placement
-from durable_streams_cluster.cold_tier.tier import check_no_cold_data
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
-from durable_streams_cluster.streams.commands import Delete
-from tests.cluster.cold_tier.harness import BODY, HOME, ColdNode, MemoryBucket, start_cold_node
+from durable_streams_cluster.streams.commands import Delete, SetWriteMode, WriteMode
+from tests.cluster.cold_tier.harness import BODY, DELAY_S, HOME, ColdNode, MemoryBucket, start_cold_node
 
 pytestmark = pytest.mark.loop("virtual")
 
@@ -85,11 +85,93 @@ async def test_copy_at_same_location_notices_running_original(is_original_writin
         assert await restarted.content(path) == 10 * BODY
 
 
+async def delete_streams_in_copy(node: ColdNode, copy: ColdNode) -> None:
+    """Run both nodes for two deletion delays, and check that the original keeps the data that the copy deletes."""
+    for path in ("kept", "deleted"):
+        await copy.streams.submit(Delete(path))
+    await asyncio.gather(copy.run_tasks(2 * DELAY_S), node.run_tasks(2 * DELAY_S))
+    assert await node.content("kept") == 10 * BODY
+
+
+async def test_copy_with_shorter_delay_deletes_nothing_of_quiet_original() -> None:
+    node = await start_original()
+    await node.run_tasks(1)
+    await delete_streams_in_copy(node, await node.copy(delay_s=DELAY_S / 20))
+
+
+async def test_copy_deletes_nothing_of_original_that_restarts_with_longer_delay() -> None:
+    node = await start_original()
+    await node.run_tasks(1)
+    await delete_streams_in_copy(await node.copy(delay_s=100 * DELAY_S, seed=2), await node.copy())
+
+
+@pytest.mark.parametrize("mode", [WriteMode.READ_ONLY, WriteMode.SEALED])
+@pytest.mark.parametrize("is_copied_first", [False, True])
+async def test_copy_deletes_nothing_of_read_only_original(mode: WriteMode, is_copied_first: bool) -> None:
+    node = await start_original()
+    await node.run_tasks(1)
+    earlier_copy = await node.copy()
+    await node.group.propose(SetWriteMode(mode, False))
+    copy = earlier_copy if is_copied_first else await node.copy()
+    await copy.group.propose(SetWriteMode(WriteMode.WRITABLE, True))
+    await delete_streams_in_copy(node, copy)
+
+
+async def test_shorter_delay_applies_once_the_previous_one_has_passed() -> None:
+    node = await start_original()
+    await node.run_tasks(1)
+    restarted = await node.copy(delay_s=4)
+    await restarted.run_tasks(DELAY_S)
+    for path in ("kept", "deleted"):
+        await restarted.streams.submit(Delete(path))
+    await restarted.run_tasks(12)
+    assert not node.bucket.data_paths
+
+
+async def roll_back_after_rewrite() -> ColdNode:
+    """Return a node on a snapshot whose only object was rewritten and deleted after the snapshot was taken."""
+    node = await start_cold_node()
+    for path in ("kept", "x", "y"):
+        await node.write(path)
+    await node.offload()
+    await node.sweep()
+    snapshot = await node.copy()
+    for path in ("x", "y"):
+        await node.streams.submit(Delete(path))
+    await node.sweep(4)
+    return snapshot
+
+
+async def test_refuses_snapshot_whose_objects_are_gone_until_loss_is_accepted() -> None:
+    snapshot = await roll_back_after_rewrite()
+    with pytest.raises(ConfigError, match="the data directory is an older copy"):
+        await snapshot.tier.check_data()
+    snapshot.bucket.objects[f"{snapshot.state.claim.prefix}/{ACCEPT_LOSS_FILE}"] = b""
+    await snapshot.tier.check_data()
+    await snapshot.run_tasks(1)
+    assert snapshot.tier.status().lost_objects == 1
+
+
+async def test_starts_on_snapshot_that_needs_no_missing_block() -> None:
+    snapshot = await roll_back_after_rewrite()
+    for path in ("kept", "x", "y"):
+        await snapshot.streams.submit(Delete(path))
+    await snapshot.tier.check_data()
+
+
+async def test_starts_on_newest_directory_although_object_is_missing() -> None:
+    node = await start_original()
+    await node.sweep()
+    del node.bucket.objects[node.bucket.data_paths.pop()]
+    await asyncio.sleep(2 * DELAY_S)
+    await (await node.copy()).tier.check_data()
+
+
 async def test_rejects_bucket_that_lacks_the_objects() -> None:
     node = await start_original()
     moved = await node.copy(bucket=MemoryBucket(), url="s3://other")
     with pytest.raises(ConfigError, match="keeps old data in s3://bucket, and s3://other lacks"):
-        await moved.tier.check_url()
+        await moved.tier.check_data()
     await moved.write("new")
     with pytest.raises(ConfigError):
         await moved.offload()
@@ -102,7 +184,7 @@ async def test_rejects_bucket_that_lacks_the_objects() -> None:
 async def test_uploads_nothing_to_another_store_with_same_url(caplog: pytest.LogCaptureFixture) -> None:
     node = await start_original()
     restarted = await node.copy(bucket=MemoryBucket())
-    await restarted.tier.check_url()
+    await restarted.tier.check_data()
     assert "the bucket lacks this cluster's objects" in caplog.text
     await restarted.write("new")
     for task in (restarted.offload, restarted.sweep):
@@ -123,11 +205,12 @@ async def test_reports_that_bucket_has_been_unusable_since_startup(is_down: bool
     node = await start_original()
     restarted = await node.copy(bucket=MemoryBucket())
     restarted.bucket.is_down = is_down
-    await restarted.tier.check_url()
+    await restarted.tier.check_data()
     await asyncio.sleep(1_000)
     with pytest.raises(Unavailable if is_down else ConfigError):
         await restarted.tier.leader_tasks["bucket-claim"]()
     assert restarted.tier.status().upload_failing
+    assert restarted.tier.status().lost_objects == (0 if is_down else 1)
     assert upload_age_s() > 900
     restarted.bucket.is_down = False
     restarted.bucket.objects |= node.bucket.objects
@@ -141,6 +224,6 @@ async def test_starts_during_outage_but_not_without_setting() -> None:
     restarted = await node.copy(url="s3://other")
     node.bucket.is_down = True
     await restarted.tier.check_access()
-    await restarted.tier.check_url()
+    await restarted.tier.check_data()
     with pytest.raises(ConfigError, match="is not set, but this cluster keeps old data in s3://bucket"):
         check_no_cold_data(node.state)

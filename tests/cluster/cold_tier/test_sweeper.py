@@ -13,7 +13,7 @@ from durable_streams_cluster.storage import keys
 from durable_streams_cluster.storage.bucket import decrypt_block
 from durable_streams_cluster.storage.kv import ColumnFamily
 from durable_streams_cluster.streams.blocks import decode_block
-from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, Purge, RepairObject, Trim
+from durable_streams_cluster.streams.commands import AddObject, Delete, Fork, MarkObject, Purge, Trim
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_cluster.streams.offsets import Offset
 from tests.cluster.cold_tier.harness import BODY, DELAY_S, ColdNode, start_cold_node
@@ -234,7 +234,8 @@ async def test_replaces_damaged_object_once_its_lost_blocks_are_deleted() -> Non
     number = node.extents("chat0")[0].object_number
     await node.tier.sweeper.sweep_if_due()
     await node.streams.submit(Delete("chat0"))
-    await node.group.propose(RepairObject(number))
+    await node.group.propose(MarkObject(number))
+    await node.tier.losses.recheck_if_due()
     await node.tier.sweeper.sweep_if_due()
     assert [row.number > number for row in node.view.object_rows(0) if row.is_live] == [True]
     assert await node.content("chat5") == 10 * BODY
@@ -245,8 +246,8 @@ async def test_leaves_object_that_another_leader_is_uploading(monkeypatch: pytes
     add_heartbeat = node.tier.uploader.add_heartbeat
     row = ObjectRow(node.state.last_object + 2, node.state.claim.prefix, "rival", 100)
 
-    async def add_heartbeat_before_rival() -> int:
-        number = await add_heartbeat()
+    async def add_heartbeat_before_rival(deletion_delay_ms: int) -> int:
+        number = await add_heartbeat(deletion_delay_ms)
         await node.group.propose(AddObject(row, ()))
         return number
 
@@ -283,7 +284,7 @@ async def test_schedule_survives_restart_and_failed_sweep_pauses() -> None:
     await node.tier.sweeper.sweep_if_due()
     restarted = await node.copy()
     await restarted.tier.sweeper.sweep_if_due()
-    assert restarted.state == node.state
+    assert restarted.state.swept_wall_ms == node.state.swept_wall_ms
     await asyncio.sleep(DELAY_S / 2)
 
     async def fail(_prefix: str) -> list[str]:
@@ -310,3 +311,12 @@ async def test_sweep_prefetches_the_extents_that_it_examines(monkeypatch: pytest
         for extent in node.extents(f"chat{number}"):
             ref = extent.block.ref
             assert keys.cold_extent(ref.slot, node.view.epoch, ref.id, extent.end) + b"\0" in loaded
+
+
+async def test_rewrites_block_that_was_cut_while_it_waited_for_its_upload() -> None:
+    node = await start_cold_node()
+    offsets = await node.write("chat")
+    await node.collect()
+    await trim(node, "chat", offsets[1])
+    await node.sweep()
+    assert decryptable_bytes(node, "chat") == 8 * BODY

@@ -20,7 +20,7 @@ class FaultyProxy(ThreadingHTTPServer):
     """The proxy. It forwards the ``Host`` header unchanged, so that signatures stay valid.
 
     Attributes:
-        downloads: The number of GET requests for the cluster's objects.
+        downloads: The number of GET requests for the cluster's objects, except for probes of one byte.
         injected: The number of requests that each fault has affected.
     """
 
@@ -67,7 +67,7 @@ class _Handler(BaseHTTPRequestHandler):
         if len(body) < size:
             raise ConnectionResetError
         is_download = self.command == "GET" and parse_object_number(self.path) > 0
-        proxy.downloads += is_download
+        proxy.downloads += is_download and self.headers.get("range") != "bytes=0-0"
         fault = None if proxy.fault == "corrupt" and not is_download else proxy.fault
         if fault is not None:
             proxy.injected[fault] += 1

@@ -115,14 +115,16 @@ def test_lost_object_is_reported_and_can_be_put_back(
                 obstore.delete(store, path)
             else:
                 obstore.put(store, path, corrupt(content) if loss == "damaged" else content[:10])
-        assert read_metric(server, "bucket_lost_blocks_total") == 0
+        assert read_metric(server, "bucket_lost_objects") == 0 or loss == "deleted"
         response = httpx.get(server.stream("cold"))
         assert (response.status_code, response.json()["error"]["code"]) == (424, "data_loss")
-        assert read_metric(server, "bucket_lost_blocks_total") == 1
+        assert read_metric(server, "bucket_lost_blocks_total") >= 1  # The sweep that follows reads the block too.
+        assert read_metric(server, "bucket_lost_objects") == 1
         assert httpx.get(f"{server.ops_url}/readyz").status_code == 200
         for path, content in objects.items():
             obstore.put(store, path, content)
         assert_serves(server, streams)
+        wait_until(lambda: read_metric(server, "bucket_lost_objects") == 0, "the object is still reported as lost")
 
 
 def test_cold_chat_needs_one_download(tmp_path: Path, bucket: str, proxy: FaultyProxy) -> None:

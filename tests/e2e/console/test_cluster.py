@@ -67,7 +67,7 @@ def test_shows_bucket_and_its_problems(console: Console, empty_deployment: Deplo
         "liveBytes": 20 * 2**30,
         "inheritedObjects": 12,
         "uploadFailing": True,
-        "lostBlocks": 0,
+        "lostObjects": 0,
     }
     replace_status(page, status)
     row = page.get_by_role("row").filter(has_text="s3://history/streams")
@@ -76,8 +76,8 @@ def test_shows_bucket_and_its_problems(console: Console, empty_deployment: Deplo
     expect(health(page)).to_have_text("Degraded")
     console.check_accessibility()
     console.screenshot("cluster-bucket")
-    bucket["lostBlocks"] = 1
-    expect(row).to_contain_text("Blocks lost")
+    bucket["lostObjects"] = 1
+    expect(row).to_contain_text("Objects lost")
 
 
 def test_shows_leader_kill_and_recovery(console: Console, deployment: Deployment) -> None:

@@ -90,7 +90,9 @@ def _describe_bucket(reports: list[NodeStatusResponse]) -> Json | None:
         "liveBytes": latest.live_bytes,
         "inheritedObjects": latest.inherited_objects,
         "uploadFailing": any(report.bucket.upload_failing for report in reports),
-        "lostBlocks": sum(report.bucket.lost_blocks for report in reports),
+        "readFailing": any(report.bucket.read_failing for report in reports),
+        "sweepFailing": any(report.bucket.sweep_failing for report in reports),
+        "lostObjects": max(report.bucket.lost_objects for report in reports),
     }
 
 

@@ -61,7 +61,9 @@ _BUCKET = record(
         "liveBytes": integer(),
         "inheritedObjects": explain(integer(), "Live objects under old prefixes, which shards may share."),
         "uploadFailing": BOOLEAN,
-        "lostBlocks": explain(integer(), "Attempts to read a missing or damaged block since the members started."),
+        "readFailing": BOOLEAN,
+        "sweepFailing": BOOLEAN,
+        "lostObjects": explain(integer(), "Live objects that are missing from the bucket or damaged."),
     }
 )
 _SHARD = record(

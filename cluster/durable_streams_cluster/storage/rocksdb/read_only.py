@@ -1,15 +1,17 @@
-"""Offline, read-only access to the store of a stopped node. Synced data is never modified.
+"""Read-only access to a store from another process than the node. Synced data is never modified.
 
-The directory must still be writable. Opening it takes the lock, rewrites ``rocksdict-config.json`` with the same
-content, may probe corrupt files in a temporary ``inspect`` directory, and truncates unsynced bytes as a normal start
-would.
+``ReadOnlyStore`` needs a stopped node and a writable directory. Opening it takes the lock, rewrites
+``rocksdict-config.json`` with the same content, may probe corrupt files in a temporary ``inspect`` directory, and
+truncates unsynced bytes as a normal start would.
 """
 
 import contextlib
+from collections.abc import Iterator
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, Self
 
-from rocksdict import Rdict
+from rocksdict import DBRecoveryMode, Rdict
 
 from durable_streams_cluster.common.errors import StorageError
 from durable_streams_cluster.common.limits import MIB
@@ -55,7 +57,36 @@ class ReadOnlyStore(RocksReader):
     def close(self) -> None:
         """Close the store and unlock the directory. This method is idempotent."""
         self._fault = self._fault or "the store is closed"
-        for family in (*self._families, self._database):
-            with contextlib.suppress(Exception):  # Closing attempts a flush, which fails in read-only mode.
-                family.close()
+        _close(self._database, self._families)
         self._directory.close()
+
+
+@contextlib.contextmanager
+def peek_store(path: Path) -> Iterator[RocksReader]:
+    """Yield an unverified view of the store in the data directory ``path``, without locking or writing to it.
+
+    Raises:
+        StorageError: The store cannot be read. This can be transient, because a running node deletes old files.
+    """
+    with TemporaryDirectory() as scratch_dir:
+        try:
+            for file in (path / "db").absolute().iterdir():
+                if file.suffix != ".json" and not file.name.startswith("LO"):  # Opening may write these files.
+                    Path(scratch_dir, file.name).symlink_to(file)
+            database = _CONFIG.open(Path(scratch_dir), DBRecoveryMode.point_in_time(), read_only=True)
+        except Exception as error:
+            raise StorageError(
+                f"cannot read the store in {path}: {error}. Next step: stop the node, and run durable-streams admin "
+                "verify on the directory"
+            ) from error
+        families = tuple(database.get_column_family(FAMILY_NAMES[family]) for family in ColumnFamily)
+        try:
+            yield RocksReader(path, families)
+        finally:
+            _close(database, families)
+
+
+def _close(database: Rdict, families: tuple[Rdict, ...]) -> None:
+    for family in (*families, database):
+        with contextlib.suppress(Exception):  # Closing attempts a flush, which fails in read-only mode.
+            family.close()

@@ -56,10 +56,12 @@ export function isAvailable({ leader, leaderConfirmed }) {
  * @param {object} bucket The `bucket` of an entry of `shards` in the status.
  * @returns {Health}
  */
-export function assessBucket({ lostBlocks, uploadFailing, inheritedObjects }) {
+export function assessBucket({ lostObjects, readFailing, uploadFailing, sweepFailing, inheritedObjects }) {
   const detail = inheritedObjects > 0 ? "The old prefix is still needed." : undefined;
-  if (lostBlocks > 0) return { label: "Blocks lost", tone: "danger", detail };
+  if (lostObjects > 0) return { label: "Objects lost", tone: "danger", detail };
+  if (readFailing) return { label: "Reads failing", tone: "warning", detail };
   if (uploadFailing) return { label: "Uploads failing", tone: "warning", detail };
+  if (sweepFailing) return { label: "Sweeps failing", tone: "warning", detail };
   return { label: "OK", tone: "success", detail };
 }
 
