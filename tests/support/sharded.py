@@ -96,6 +96,7 @@ class ShardNode:
         await self.world.driver.start(self.local.expiry)
         self.is_running = True
         if background:
+            self.world.services._has_caught_up = True  # The cold tier waits for the end of ``start``.
             self._tasks.append(asyncio.create_task(self.world.services.background.run()))
         elif self.world.services.sharded is not None:
             self._tasks.append(asyncio.create_task(self.sharded.run()))

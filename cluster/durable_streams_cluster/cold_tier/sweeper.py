@@ -86,8 +86,7 @@ class Sweeper:
             if is_writable and (self.age_s >= self.interval_s or self._losses.needs_sweep or self.is_failing):
                 await self.sweep()
             elif loop.time() >= self._check_at_s or self.is_failing:
-                await self._add_heartbeat()
-                await self._losses.mark_missing()
+                await self._check()
         except Exception:
             was_interrupted = not self._group.is_active_leader or is_writable != self._group.is_writable_leader
             self.is_failing = not was_interrupted
@@ -161,6 +160,16 @@ class Sweeper:
                 return old
             await asyncio.sleep(0)
         return None
+
+    async def _check(self) -> None:
+        """Look for missing objects. First add a heartbeat, unless all objects are inherited, which no copy deletes."""
+        await self._owner.confirm()
+        state = self._view.bucket_state()
+        if state.live_objects > state.inherited_objects or self._group.is_writable_leader:
+            await self._add_heartbeat()
+        else:
+            self._check_at_s = asyncio.get_running_loop().time() + self.interval_s
+        await self._losses.mark_missing()
 
     async def _add_heartbeat(self) -> int:
         started_s = asyncio.get_running_loop().time()

@@ -117,6 +117,8 @@ def apply_command(view: StreamView, command: BucketCommand, stamp: Stamp) -> lis
         case AddObject(row=row):
             if row.number != state.last_object + 1 or row.prefix != state.claim.prefix:
                 return []
+            if row.size and view.group_state().is_read_only:  # A read-only shard adds only heartbeats.
+                return []
             if delay_ms := command.deletion_delay_ms:
                 keep_until_ms = max(state.keep_until_ms, stamp.cluster_ms + delay_ms)
                 state = replace(state, deletion_delay_ms=delay_ms, keep_until_ms=keep_until_ms)

@@ -42,6 +42,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> FakeAdmin:
     fake = FakeAdmin()
     monkeypatch.setattr(backup, "Admin", lambda *_: fake)
     monkeypatch.setattr(backup, "is_read_only", lambda mode: mode != "writable")
+    monkeypatch.setattr(backup, "bucket_failure", lambda _: None)
     monkeypatch.setattr(backup, "list_write_modes", lambda mode: {mode})
     monkeypatch.setattr("os.setpriority", lambda *_: None)  # It would permanently lower this process's priority.
     return fake

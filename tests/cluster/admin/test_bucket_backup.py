@@ -205,7 +205,6 @@ def test_backup_fails_if_object_is_corrupt_or_missing(original: Deployment, tmp_
 
 def test_final_backup_is_refused_while_object_is_missing(original: Deployment, capsys: Capture) -> None:
     path = original.objects()[0]
-    content = path.read_bytes()
     node = original.node
     target = ("--target", f"{LOOPBACK}:{node.ports['grpc']}")
     with mock.patch.dict(node.settings, erase_within="7d"), running(node):
@@ -218,7 +217,7 @@ def test_final_backup_is_refused_while_object_is_missing(original: Deployment, c
         assert admin("status", *target) == 1
         assert "admin repair-bucket" in capsys.readouterr().err
         httpx.put(node.stream("still-writable")).raise_for_status()
-        path.write_bytes(content)
+        assert admin("repair-bucket", original.repository, *target) == 0
         wait_until(lambda: admin("status", *target) == 0, "the object is still reported as lost")
         assert admin("backup", "create", original.repository, "--final", *target) == 0
 

@@ -157,7 +157,7 @@ def split_stores(parents: Sequence[KvView], shard_count: int, random: Random) ->
         summary = LogSummary(last.term, last, last, Membership(()))
         batch = force_new_cluster(kv, summary, member, random.randrange(MAX_LOST_GENERATIONS), point)
         if url := StreamReader(kv).bucket_state().claim.url:
-            _claim_prefix(kv, batch, None, PrefixClaim(generate_prefix(random), url, _cluster_id(shard, shard_count)))
+            _claim_prefix(kv, batch, (), PrefixClaim(generate_prefix(random), url, _cluster_id(shard, shard_count)))
         kv.write(batch)
         verify_data(kv)
     return stores

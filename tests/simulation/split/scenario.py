@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
 
+from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.kv import KvView
 from durable_streams_cluster.storage.snapshot import Pair, is_group_key
 from durable_streams_cluster.streams.commands import WriteMode
@@ -118,7 +119,9 @@ class Scenario:
 
     async def _compare_and_resume(self) -> None:
         await asyncio.sleep(3)  # Every background task runs at least once.
-        assert not self._bucket.requests, "the bucket was used during the downtime"
+        requests = self._bucket.requests
+        assert not requests["put"] + requests["delete"], "the bucket was modified during the downtime"
+        assert requests["get"] <= len(self._deployment.shards), "each shard may only probe one object"
         await self._client.send("PUT too-early", expect=(503,))
         for probe, expected in self._responses.items():
             assert await self._observe(probe) == expected, f"the split has changed the response to {probe}"
@@ -141,7 +144,8 @@ class Scenario:
         return response._replace(body=json.dumps(listing).encode())
 
     def _stored_data(self) -> set[Pair]:
-        return {pair for pairs in self._deployment.snapshots() for pair in pairs if not is_group_key(pair[0])}
+        pairs = (pair for pairs in self._deployment.snapshots() for pair in pairs)
+        return {pair for pair in pairs if not is_group_key(pair[0]) and not _is_changed_by_heartbeat(pair)}
 
     async def _verify(self) -> None:
         check_stores(self._deployment)
@@ -176,6 +180,14 @@ class Scenario:
         await _wait_until_empty(lambda: find_retained_data(self._deployment))
         await _wait_until_empty(lambda: self._bucket.data_paths)
         self._check_old_prefixes()
+
+
+def _is_changed_by_heartbeat(pair: Pair) -> bool:
+    """Return whether a pair is the bucket state, or the row of an object to which no stream has ever referred."""
+    key, value = pair
+    if key[:1] == keys.object_row(0, 0)[:1]:
+        return not codecs.decode_object_row(value).is_used
+    return key[:1] == keys.bucket_state(0)[:1]
 
 
 async def _wait_until_empty(find_remaining: Callable[[], Iterable[str]]) -> None:

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from durable_streams_cluster.cold_tier import offloader
 from durable_streams_cluster.features.state import compactor
 from durable_streams_cluster.service import pins
 from durable_streams_cluster.streams import packing
@@ -28,10 +27,9 @@ REQUIRED_COVERAGE = (
 
 @pytest.fixture(autouse=True)
 def eager_background_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make compaction, packing, uploads and the audit of pins start within seconds, and on small streams."""
+    """Make compaction, packing and the audit of pins start within seconds, and on small streams."""
     monkeypatch.setattr(compactor, "MIN_EVENT_AGE_MS", 0)
     monkeypatch.setattr(packing, "MIN_PACK_BYTES", 1)
-    monkeypatch.setattr(offloader, "MAX_WAIT_S", 0)
     monkeypatch.setattr(pins, "AUDIT_DELAY_MS", 4_000)
 
 
