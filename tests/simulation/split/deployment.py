@@ -74,6 +74,10 @@ class SharedBucket(MemoryBucket):
             raise Unavailable("the bucket rejects uploads")
         await super().put(path, content)
 
+    async def get(self, path: str, start: int, end: int) -> bytes:
+        self.requests["download"] += end - start > 1  # A probe reads one byte.
+        return await super().get(path, start, end)
+
     async def delete(self, path: str) -> None:
         self.modified_prefixes.add(path.partition("/")[0])
         await super().delete(path)

@@ -119,9 +119,8 @@ class Scenario:
 
     async def _compare_and_resume(self) -> None:
         await asyncio.sleep(3)  # Every background task runs at least once.
-        requests = self._bucket.requests
-        assert not requests["put"] + requests["delete"], "the bucket was modified during the downtime"
-        assert requests["get"] <= len(self._deployment.shards), "each shard may only probe one object"
+        transfers = [self._bucket.requests[operation] for operation in ("put", "delete", "download")]
+        assert not any(transfers), "objects were transferred or deleted during the downtime"
         await self._client.send("PUT too-early", expect=(503,))
         for probe, expected in self._responses.items():
             assert await self._observe(probe) == expected, f"the split has changed the response to {probe}"
