@@ -3,8 +3,8 @@
 A shim adds 1 ms to each read that misses the page cache, and 2 ms to each fsync. A small memory budget, and an eviction
 of the table files from the page cache four times per second, stand for a history that is much larger than memory.
 
-On three nodes, 50 live chats start directly after each leadership transfer. On one node, they run while 16 connections
-read random old chats as fast as they can. The exit code is 1 if a goal is missed.
+On three nodes, 50 live chats start directly after each leadership transfer, and again without one as a control. On one
+node, they run while 16 connections read random old chats as fast as they can. The exit code is 1 if a goal is missed.
 
 The first run stores the history in --data-dir, which takes about 10 GB, and later runs reuse it. Delete the directory
 after a change of the storage format. The warm rounds lock 3 GB of memory, which needs root or a high ulimit -l.
@@ -220,6 +220,8 @@ def measure_leader_changes(folder: Path, history: History, disk: SlowDisk, round
                 f"{calls.event_loop_reads} on the event loops; load average {os.getloadavg()[0]:.1f}"
             )
             results.append(live["p99_ms"])
+            control = run_chats(endpoint, LIVE_CHATS, seconds, warm_up_s=0)
+            report(f"  control without a transfer: {_format_live(control)}")
     return results
 
 
