@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from durable_streams_client.admin import Admin
 from durable_streams_cluster.common.limits import KIB, MIB
 from durable_streams_cluster.common.named_limits import Limit, LimitGroup
 from tests.cluster.server.access_harness import OK, Tenant
@@ -90,12 +91,17 @@ class AbuseRun:
         await second_tenant.set_up()
         monitor = asyncio.create_task(second_tenant.run(stop))
         try:
-            for (row_name, row), (behavior_name, behavior) in itertools.product(rows.items(), BEHAVIORS.items()):
-                case = f"{server.name}: {row_name}: {behavior_name}"
-                started_s = time.monotonic()
-                await self._run_case(case, list(dict.fromkeys([server, leader])), row, behavior)
-                self._record("duration (s)", case, time.monotonic() - started_s)
-                self._check_second_tenant(case, second_tenant)
+            for row_name, row in rows.items():
+                for behavior_name, behavior in BEHAVIORS.items():
+                    case = f"{server.name}: {row_name}: {behavior_name}"
+                    started_s = time.monotonic()
+                    await self._run_case(case, list(dict.fromkeys([server, leader])), row, behavior)
+                    self._record("duration (s)", case, time.monotonic() - started_s)
+                    self._check_second_tenant(case, second_tenant)
+                if row_name == "Admin.Purge":
+                    # Wait for the compactions of the purge, whose buffers would count against the next row.
+                    operator = Tenant(server.endpoint, "operator")
+                    await Admin([leader.address("grpc")], RELEASE_TIMEOUT_S, operator.token).purge()
         finally:
             stop.set()
             await monitor
