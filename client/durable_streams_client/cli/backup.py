@@ -15,7 +15,7 @@ from durable_streams_client.admin.backup import markers, operations, pruning
 from durable_streams_client.admin.backup.manifest import Manifest
 from durable_streams_client.admin.backup.repository import Repository, open_repository
 from durable_streams_client.admin.client import Admin
-from durable_streams_client.cli.admin_output import bucket_failure, is_read_only, list_write_modes
+from durable_streams_client.cli.admin_output import bucket_failure, is_sealed, list_write_modes
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
 from durable_streams_client.errors import AdminError, RepositoryError
 
@@ -35,8 +35,8 @@ damaged. With several shards, the backup covers all of them, and the command or 
 each.
 Old data that the cluster keeps in a bucket is included, and each object is copied only once.
 
---final prepares a split into more shards. It takes an ordinary backup if the deployment is writable, seals every shard,
-and then takes the final, incremental backup, to which the default --rate does not apply. A sealed deployment serves
+--final prepares a split into more shards. It takes an ordinary backup unless the deployment is sealed, seals every
+shard, and takes the final, incremental backup, to which the default --rate does not apply. A sealed deployment serves
 reads, but rejects writes until admin read-only off --unseal. The command can be repeated.
 It refuses if the bucket is failing or has lost objects.
 """
@@ -160,11 +160,14 @@ async def _take_backup(admin: Admin, repository: Repository, rate: int | None, *
 async def _take_final_backup(
     admin: Admin, repository: Repository, rate: int | None, *, verify: bool
 ) -> tuple[Manifest, str]:
-    """Seal the deployment and back it up. While it is still writable, copy the bulk of the data first."""
+    """Seal the deployment and back it up. Unless it is sealed already, take an ordinary backup first.
+
+    That backup copies the bulk of the data while writes continue. It also marks earlier final backups as outdated.
+    """
     status = await admin.status()
     if problem := bucket_failure(status):
         raise AdminError(f"cannot take a final backup: {problem}")
-    if not is_read_only(status):
+    if not is_sealed(status):
         _, summary = await _take_backup(admin, repository, rate or DEFAULT_RATE, verify=verify)
         sys.stderr.write(f"durable-streams: preliminary backup {summary}")
         verify = False  # Do not verify the same files again while writers wait.

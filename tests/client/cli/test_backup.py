@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from durable_streams_client.admin.backup.manifest import Manifest, ShardBackup
+from durable_streams_client.admin.backup.operations import list_backups
 from durable_streams_client.admin.backup.repository import FileRepository
 from durable_streams_client.cli import backup
 from durable_streams_client.cli import main as cli
@@ -41,7 +42,7 @@ class FakeAdmin:
 def admin(monkeypatch: pytest.MonkeyPatch) -> FakeAdmin:
     fake = FakeAdmin()
     monkeypatch.setattr(backup, "Admin", lambda *_: fake)
-    monkeypatch.setattr(backup, "is_read_only", lambda mode: mode != "writable")
+    monkeypatch.setattr(backup, "is_sealed", lambda mode: mode == "sealed")
     monkeypatch.setattr(backup, "bucket_failure", lambda _: None)
     monkeypatch.setattr(backup, "list_write_modes", lambda mode: {mode})
     monkeypatch.setattr("os.setpriority", lambda *_: None)  # It would permanently lower this process's priority.
@@ -76,6 +77,13 @@ def test_refused_final_backup_leaves_the_write_mode_unchanged(tmp_path: Path, ad
     admin.mode = mode
     assert run("create", tmp_path, "--final") == 1
     assert admin.mode == mode
+
+
+@pytest.mark.parametrize(("mode", "count"), [("writable", 1), ("read-only", 1), ("sealed", 0)])
+def test_ordinary_backup_precedes_every_new_seal(tmp_path: Path, admin: FakeAdmin, mode: str, count: int) -> None:
+    admin.mode = mode
+    run("create", tmp_path, "--final")
+    assert len(list_backups(FileRepository(tmp_path)).backups) == count
 
 
 def test_interrupted_final_backup_undoes_its_seal(tmp_path: Path, admin: FakeAdmin) -> None:
