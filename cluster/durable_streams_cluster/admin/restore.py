@@ -151,7 +151,7 @@ def restore(
 
     Raises:
         ConfigError: The directory contains other files, or the backup has no such shard, needs a bucket, or is final
-            and has been split before.
+            and its deployment has been split before.
         LostObjectsError: Objects have no intact copy.
         NewerBuildRequired: The backup needs a higher feature level than this build supports.
         RepositoryError: A file of the backup is missing, corrupt or unreadable.
@@ -228,7 +228,7 @@ class _Stager:
                 self.cleaner.discard(staging_dir)
                 create_staging(staging_dir, self._restore_key(shard), url, self.randrange)
         if self._predecessor:
-            check_not_split(self.repository, self.backup.id, self._shard_count, self._read_attempt_ids())
+            check_not_split(self.repository, self.backup, self._shard_count, self._read_attempt_ids())
 
     def _stage_pending(self) -> None:
         pending: dict[int, list[int]] = {}
@@ -350,7 +350,7 @@ class _Stager:
         recover(report, self.randrange, self.node, point, claim, objects.rows)
         write_file_atomic(staging_dir / ERASED_FILE, b"")  # The time of the last erasure cycle is unknown.
         if self._predecessor and shard == max(self.directories):
-            record_split(self.repository, self.backup.id, self._shard_count, self._read_attempt_ids())
+            record_split(self.repository, self.backup, self._shard_count, self._read_attempt_ids())
         write_file_atomic(staging_dir / _DONE_FILE, msgspec.json.encode(objects.lost))
 
 

@@ -1,7 +1,8 @@
 """The creation of a new shard's store from the checkpoint of its parent (docs/design/sharding.md#splitting-shards).
 
-Clients cannot tell two successors of a final backup apart. The repository therefore has a *split record* for each new
-shard, which is an empty file named ``splits/BACKUP_COUNT_SHARD_ATTEMPT``.
+Clients cannot tell two successors of a deployment apart. The repository therefore has a *split record* for each new
+shard, which is an empty file named ``splits/DEPLOYMENT_BACKUP_COUNT_SHARD_ATTEMPT``. The next backup of the unsealed
+deployment deletes its records.
 """
 
 import io
@@ -10,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
+from durable_streams_client.admin.backup.manifest import Manifest
+from durable_streams_client.admin.backup.operations import SPLITS
 from durable_streams_client.admin.backup.repository import Repository
 from durable_streams_cluster.admin.offline import open_store, write_blocking
 from durable_streams_cluster.common.errors import ConfigError
@@ -25,34 +28,34 @@ from durable_streams_cluster.streams.commands import Command, SetWriteMode, Stam
 from durable_streams_proto.slots import SlotMap
 
 BATCH_BYTES = MIB
-SPLITS = "splits"
 
 SplitHook = Callable[[StreamReader, SlotMap, int], Iterable[Command]]
 """Takes the parent's state, the new slot map and a new shard's number. Returns the commands to apply to that shard."""
 
 
-def check_not_split(repository: Repository, backup_id: str, shard_count: int, attempts: Mapping[int, str]) -> None:
-    """Raise ConfigError if another split of a final backup has created one of the shards, or another shard count.
+def check_not_split(repository: Repository, backup: Manifest, shard_count: int, attempts: Mapping[int, str]) -> None:
+    """Raise ConfigError if another split of the deployment has one of the shards, or another backup or shard count.
 
     ``attempts`` has the attempt ID of each shard that the caller creates.
     """
     for name in repository.list_names(SPLITS):
-        if not name.startswith(f"{backup_id}_"):
+        if not name.startswith(f"{backup.cluster}_"):
             continue
-        count, shard, attempt = name.removeprefix(f"{backup_id}_").split("_")
-        if int(count) != shard_count or attempts.get(int(shard), attempt) != attempt:
+        _, backup_id, count, shard, attempt = name.split("_")
+        if backup_id != backup.id or int(count) != shard_count or attempts.get(int(shard), attempt) != attempt:
             raise ConfigError(
-                f"the final backup {backup_id} has already been split (shard {shard} of {count}), and clients could "
-                "not tell two results apart. Next step: use the first result. If you have discarded it, split a new "
-                "backup from admin backup create --final. For a separate deployment, restore without --split-into"
+                f"this deployment has already been split (shard {shard} of {count}) from the final backup {backup_id}, "
+                "and clients could not tell two results apart. Next step: use the first result. If you have discarded "
+                "it, run admin read-only off --unseal on the old deployment, and split a new backup from admin backup "
+                "create --final. For a separate deployment, restore without --split-into"
             )
 
 
-def record_split(repository: Repository, backup_id: str, shard_count: int, attempts: Mapping[int, str]) -> None:
+def record_split(repository: Repository, backup: Manifest, shard_count: int, attempts: Mapping[int, str]) -> None:
     """Write the split records, and then check for others. Of two concurrent splits, at least one is thus refused."""
     for shard, attempt in attempts.items():
-        repository.put(f"{SPLITS}/{backup_id}_{shard_count}_{shard}_{attempt}", io.BytesIO(b""))
-    check_not_split(repository, backup_id, shard_count, attempts)
+        repository.put(f"{SPLITS}/{backup.cluster}_{backup.id}_{shard_count}_{shard}_{attempt}", io.BytesIO(b""))
+    check_not_split(repository, backup, shard_count, attempts)
 
 
 def delete_split_records(repository: Repository, attempt: str) -> None:

@@ -54,7 +54,7 @@ still uses that bucket, it also copies its objects to a new prefix, so give a te
 
 --split-into adds shards. If the backup was taken with --final, the result continues the old deployment: running clients
 accept it, it reads the bucket in place, and it is read-only until you run admin read-only off. The command asks the old
-deployment at --target whether it is still sealed. A final backup can be split only once.
+deployment at --target whether it is still sealed. A sealed deployment can be split only once.
 """
 _RESTORE_EPILOG = """\
 REPOSITORY is a directory or s3://BUCKET/PREFIX: see durable-streams admin backup --help. Reads at offsets written after

@@ -35,12 +35,14 @@ PATHS = [f"chats/{number}" for number in range(8)]
 
 
 class Backups(NamedTuple):
-    """A repository with an ordinary backup, a final one after which the node was unsealed, and a current final one."""
+    """A repository with an ordinary backup, a final one after which the node was unsealed, and two current ones."""
 
     repository: Path
     bucket: Path
     ordinary: str
     outdated: str
+    repeated: str
+    """The older of the two current final backups."""
 
     def split(self, directory: Path, *options: object) -> int:
         return admin("restore", self.repository, directory, "--bucket", self.bucket, "--split-into", 2, *options)
@@ -59,9 +61,10 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Backups:
         assert admin("backup", "create", repository, "--final", *target) == 0
         assert admin("read-only", "off", "--unseal", *target) == 0
         assert back_up(node, repository) == 0
-        assert admin("backup", "create", repository, "--final", *target) == 0
-    ordinary, outdated, *_ = operations.list_backups(FileRepository(repository)).backups
-    return Backups(repository, bucket, ordinary.id, outdated.id)
+        for _ in range(2):
+            assert admin("backup", "create", repository, "--final", *target) == 0
+    ordinary, outdated, *_, repeated, _newest = operations.list_backups(FileRepository(repository)).backups
+    return Backups(repository, bucket, ordinary.id, outdated.id, repeated.id)
 
 
 @pytest.fixture
@@ -72,7 +75,7 @@ def backups(template: Backups) -> Backups:
 
 
 def forget_splits(backups: Backups) -> None:
-    shutil.rmtree(backups.repository / split.SPLITS, ignore_errors=True)
+    shutil.rmtree(backups.repository / operations.SPLITS, ignore_errors=True)
 
 
 def read_shards(directory: Path) -> Iterator[StreamReader]:
@@ -189,15 +192,24 @@ def test_rejects_second_split_of_final_backup(
     assert not (tmp_path / "second").exists()
 
 
+@pytest.mark.parametrize("shard", [0, 1])
+def test_rejects_split_of_another_final_backup_of_the_same_seal(
+    backups: Backups, tmp_path: Path, capsys: Capture, shard: int
+) -> None:
+    assert backups.split(tmp_path / "first", "--shard", 1, "--backup", backups.repeated) == 0
+    assert backups.split(tmp_path / "second", "--shard", shard) == 2
+    assert f"from the final backup {backups.repeated}" in capsys.readouterr().err
+
+
 def test_rejects_split_that_another_one_overtakes(
     backups: Backups, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(restore, "check_not_split", lambda *_: None)  # Both pass the check at their start.
         assert backups.split(tmp_path / "first") == 0
-        records = set((backups.repository / split.SPLITS).iterdir())
+        records = set((backups.repository / operations.SPLITS).iterdir())
         assert backups.split(tmp_path / "second") == 2
-    assert set((backups.repository / split.SPLITS).iterdir()) == records
+    assert set((backups.repository / operations.SPLITS).iterdir()) == records
     assert not (tmp_path / "second").exists()
 
 

@@ -26,6 +26,8 @@ from durable_streams_client.errors import AdminError, RepositoryError
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest
 
 BACKUPS, FILES = "backups", "files"
+SPLITS = "splits"
+"""The folder in which a restore records the split of a sealed deployment. Each name starts with ``DEPLOYMENT_``."""
 SPOOL_BYTES = 32 * 1024 * 1024
 """The memory that buffers incoming files, shared among the shards. A larger file is spooled to a temporary file."""
 PRUNE_POLL_INTERVAL_S = 5.0
@@ -160,6 +162,7 @@ async def create_backup(
         sequence = max(map(parse_sequence, backup_ids), default=0) + 1
         backup_id = f"{started_at:{markers.TIME_FORMAT}}-{sequence}-{secrets.token_hex(4)}"
         stored_hashes = set(await asyncio.to_thread(repository.list_names, FILES))
+        split_records = await asyncio.to_thread(repository.list_names, SPLITS)
         uploader = _Uploader(repository, listing.backups, stored_hashes, RateLimiter(rate), on_progress)
         while True:
             async with open_checkpoints() as (cluster, checkpoints):
@@ -177,7 +180,17 @@ async def create_backup(
             )
         # Do not use a thread, which could write the manifest after a cancellation has removed the marker.
         repository.put(f"{BACKUPS}/{backup_id}.json", io.BytesIO(manifest.to_json()))
+        if not any(shard.is_sealed for shard in shards):
+            await asyncio.to_thread(_forget_splits, repository, cluster, split_records)
     return manifest
+
+
+def _forget_splits(repository: Repository, cluster: str, records: Iterable[str]) -> None:
+    """Let a deployment be split again. Pass only records that were listed before it was found to be unsealed."""
+    for name in records:
+        if name.startswith(f"{cluster}_"):
+            with contextlib.suppress(RepositoryError):  # The backup is complete, and the next one tries again.
+                repository.delete(f"{SPLITS}/{name}")
 
 
 async def _wait_for_prune(repository: Repository, on_notice: Callable[[str], None]) -> None:

@@ -265,3 +265,20 @@ def test_backup_fails_if_its_files_are_deleted(tmp_path: Path) -> None:
     with pytest.raises(RepositoryError, match="files were deleted from the repository during the backup"):
         back_up(FakeCheckpoint(CURRENT=b"1"), DeletingRepository(tmp_path))
     assert operations.list_backups(FileRepository(tmp_path)).backups == []
+
+
+@pytest.mark.parametrize(("is_sealed", "remaining"), [(True, ["c_early"]), (False, [])])
+def test_backup_of_unsealed_deployment_deletes_its_earlier_split_records(
+    tmp_path: Path, is_sealed: bool, remaining: list[str]
+) -> None:
+    repository = FileRepository(tmp_path)
+
+    def record(name: str) -> None:
+        repository.put(f"{operations.SPLITS}/{name}", io.BytesIO(b""))
+
+    record("c_early")
+    record("other_early")
+    checkpoint = FakeCheckpoint(CURRENT=b"x")
+    checkpoint.manifest.is_sealed = is_sealed
+    back_up_shards([checkpoint], repository, on_progress=lambda *_: record("c_late"))
+    assert repository.list_names(operations.SPLITS) == [*remaining, "c_late", "other_early"]
