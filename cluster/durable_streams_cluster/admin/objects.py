@@ -17,6 +17,7 @@ from durable_streams_client.admin.backup.operations import FILES
 from durable_streams_client.admin.backup.repository import Repository
 from durable_streams_client.errors import RepositoryError
 from durable_streams_cluster.admin.offline import is_object_intact
+from durable_streams_cluster.cold_tier.ownership import MARKER_NUMBER
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.storage.bucket import Bucket, BucketRefused, decrypt_block
 from durable_streams_cluster.storage.split import scan_streams
@@ -27,7 +28,6 @@ from durable_streams_cluster.streams.objects import ColdExtent, ObjectRow
 
 CONCURRENT_TRANSFERS = 4
 """The number of objects in flight. Each is held in memory, and has up to 32 MiB."""
-_MARKER_NUMBER = 10**12 - 1
 
 
 class TargetBucket(NamedTuple):
@@ -70,7 +70,7 @@ def marker_path(old_prefix: str, restore_id: str) -> str:
 
     The owner has no row for it, so its sweep takes it for the heartbeat of a copy (see ``cold_tier.ownership``).
     """
-    return f"{old_prefix}/{_MARKER_NUMBER}-{restore_id}"
+    return f"{old_prefix}/{MARKER_NUMBER}-{restore_id}"
 
 
 async def list_prefixes(bucket: Bucket, rows: Iterable[ObjectRow]) -> set[str]:
@@ -91,15 +91,19 @@ class ObjectRestorer:
     _verified: set[str] = field(default_factory=set)
     """The paths that were found intact. The shards that are split from one parent have the same objects."""
 
-    async def restore(self, view: StreamReader, prefix: str, on_progress: Callable[[int], None]) -> RestoredObjects:
+    async def restore(
+        self, view: StreamReader, prefix: str, unsafe_prefixes: Collection[str], on_progress: Callable[[int], None]
+    ) -> RestoredObjects:
         """Make the live objects of a store readable, either in place or under the new ``prefix``.
+
+        No object under ``unsafe_prefixes`` is read in place.
 
         Raises:
             RepositoryError: The repository cannot be read.
             Unavailable: The bucket cannot be used.
         """
         rows = [row for row in view.object_rows(0) if row.is_live]
-        listed = await list_prefixes(self.target.bucket, rows)
+        listed = await list_prefixes(self.target.bucket, (row for row in rows if row.prefix not in unsafe_prefixes))
         uploaded = set(await self.target.bucket.list_paths(prefix))
         new_rows: list[ObjectRow] = []
         lost_extents: dict[str, list[ColdExtent]] = {}

@@ -45,6 +45,7 @@ from durable_streams_cluster.admin.staging import (
     read_restore_key,
     write_attempt,
 )
+from durable_streams_cluster.cold_tier.ownership import DELETING_FILE
 from durable_streams_cluster.common.errors import ConfigError, NewerBuildRequired, StorageError
 from durable_streams_cluster.common.limits import DiskPlan, Limits
 from durable_streams_cluster.raft import FEATURE_LEVEL
@@ -335,10 +336,12 @@ class _Stager:
         objects = RestoredObjects([], [])
         if self.target is not None:
             claim = PrefixClaim(read_attempt(staging_dir).prefix, self.target.url)
+            unsafe_prefixes: set[str] = set()
             if not self._predecessor:  # Only a sealed deployment never deletes its objects.
-                asyncio.run(_protect_old_prefixes(self.target, staging_dir, report.objects))
+                unsafe_prefixes = asyncio.run(_protect_old_prefixes(self.target, staging_dir, report.objects))
             with contextlib.closing(ReadOnlyStore.open(staging_dir)) as kv:
-                objects = asyncio.run(self._object_restorer.restore(StreamReader(kv), claim.prefix, on_progress))
+                view = StreamReader(kv)
+                objects = asyncio.run(self._object_restorer.restore(view, claim.prefix, unsafe_prefixes, on_progress))
         self._lost.extend(objects.lost)
         if self._has_unaccepted_loss:
             return  # The remaining shards are still examined, so that one error names all lost objects.
@@ -378,8 +381,12 @@ async def _check_old_bucket(target: TargetBucket, rows: Sequence[ObjectRow]) -> 
         )
 
 
-async def _protect_old_prefixes(target: TargetBucket, staging_dir: Path, rows: Sequence[ObjectRow]) -> None:
-    """Keep the original, which may still run or be restarted, from deleting the objects that are in the bucket."""
+async def _protect_old_prefixes(target: TargetBucket, staging_dir: Path, rows: Sequence[ObjectRow]) -> set[str]:
+    """Keep the original, which may still run or be restarted, from deleting the objects that are in the bucket.
+
+    Returns:
+        The prefixes under which a sweep is already deleting. List the objects only after this call.
+    """
     attempt = read_attempt(staging_dir)
     listed = await list_prefixes(target.bucket, rows)
     old_prefixes = {row.prefix for row in rows if row.path in listed} - {attempt.prefix}
@@ -387,6 +394,8 @@ async def _protect_old_prefixes(target: TargetBucket, staging_dir: Path, rows: S
     write_attempt(staging_dir, replace(attempt, markers=tuple(sorted({*attempt.markers, *markers}))))
     for path in markers:
         await target.bucket.put(path, b"")
+    listed = await list_prefixes(target.bucket, rows)
+    return {prefix for prefix in old_prefixes if f"{prefix}/{DELETING_FILE}" in listed}
 
 
 def _select_directories(directory: Path, count: int, shard: int | None) -> dict[int, Path]:

@@ -22,6 +22,15 @@ from durable_streams_cluster.streams.objects import PrefixClaim
 
 log = logging.getLogger(__name__)
 
+MARKER_NUMBER = 10**12 - 1
+"""The object number in the name of a marker, with which a restore makes the owner of a prefix stop deleting there."""
+DELETING_FILE = "deleting"
+"""The empty file that exists under a prefix while a sweep deletes data there.
+
+A sweep writes it and then looks for markers. A restore writes its marker and then looks for this file. At least one of
+them therefore sees the other.
+"""
+
 
 class Placement(NamedTuple):
     """The known locations of the members of a Raft group."""

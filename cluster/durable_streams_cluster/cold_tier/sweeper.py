@@ -6,9 +6,10 @@ the view is in which the sweep finds that.
 
 import asyncio
 import logging
+from typing import NamedTuple
 
 from durable_streams_cluster.cold_tier.losses import LossMonitor
-from durable_streams_cluster.cold_tier.ownership import PrefixOwner
+from durable_streams_cluster.cold_tier.ownership import DELETING_FILE, PrefixOwner
 from durable_streams_cluster.cold_tier.rows import find_live_extents, scan_rows
 from durable_streams_cluster.cold_tier.uploader import BlockSource, Uploader, parse_object_number
 from durable_streams_cluster.common.errors import Unavailable
@@ -29,6 +30,15 @@ PURGE_RETRY_DELAY_S = 5.0
 MIN_FORGET_DELAY_MS = 3_600_000
 FORGET_DELAY_FACTOR = 30
 """A retired row is kept for this many deletion delays, so that a delayed upload is not mistaken for that of a copy."""
+
+
+class _Garbage(NamedTuple):
+    """The objects that a sweep may delete, and the numbers of the rows that it may forget."""
+
+    rows: list[ObjectRow]
+    forgotten: list[int]
+    is_announced: bool
+    """Whether the prefix has the file ``DELETING_FILE``."""
 
 
 class Sweeper:
@@ -201,6 +211,22 @@ class Sweeper:
     async def _delete_garbage(self) -> bool:
         """Delete the objects whose delay has passed. Return False if another cluster turns out to use the prefix."""
         prefix = await self._owner.confirm()
+        garbage = await self._find_garbage(prefix)
+        if garbage is not None and any(row.is_used for row in garbage.rows):
+            await self._bucket.put(f"{prefix}/{DELETING_FILE}", b"")
+            garbage = await self._find_garbage(prefix)  # A restore may have begun since the first listing.
+        if garbage is None:
+            return False
+        for row in garbage.rows:
+            await self._bucket.delete(row.path)
+        if garbage.is_announced:
+            await self._bucket.delete(f"{prefix}/{DELETING_FILE}")
+        for number in garbage.forgotten:
+            await self._group.propose(ForgetObject(number))
+        return True
+
+    async def _find_garbage(self, prefix: str) -> _Garbage | None:
+        """List the prefix, and return its garbage. If another cluster uses it, claim a new one and return None."""
         unknown = set(await self._bucket.list_paths(prefix))
         await self._group.read_barrier()  # Every listed object of this cluster now has a row.
         now_ms, garbage, forgotten = self._group.cluster_time_ms(), [], []
@@ -208,18 +234,14 @@ class Sweeper:
         async for row in scan_rows(self._view):
             age_ms = now_ms - row.retired_ms if row.retired_ms is not None else -1
             if row.path in unknown and age_ms >= self._deletion_delay_ms and now_ms >= row.keep_until_ms:
-                garbage.append(row.path)
+                garbage.append(row)
             elif row.path not in unknown and age_ms >= forget_delay_ms:
                 forgotten.append(row.number)
             unknown.discard(row.path)
         if foreign := min(filter(parse_object_number, unknown), default=None):
             await self._owner.replace_prefix(f"a copy of this cluster wrote {foreign}")
-            return False
-        for path in garbage:
-            await self._bucket.delete(path)
-        for number in forgotten:
-            await self._group.propose(ForgetObject(number))
-        return True
+            return None
+        return _Garbage(garbage, forgotten, is_announced=f"{prefix}/{DELETING_FILE}" in unknown)
 
 
 def _decode_live_part(extent: ColdExtent, encoded: bytes) -> BlockSource:

@@ -21,6 +21,7 @@ from durable_streams_cluster.admin import objects as objects_module
 from durable_streams_cluster.admin.objects import TargetBucket
 from durable_streams_cluster.admin.offline import inspect_data_dir
 from durable_streams_cluster.admin.restore import restore
+from durable_streams_cluster.cold_tier.ownership import DELETING_FILE
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.storage.object_store import ObjectStoreBucket
 from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
@@ -170,6 +171,15 @@ def test_original_deletes_no_object_that_restored_cluster_reads_in_place(origina
         wait_until(lambda: not later.exists(), "the later object was not deleted")
     with running(create_node(tmp_path, original.bucket)) as restored:
         assert read_streams(restored) == STREAMS
+
+
+def test_reads_nothing_in_place_while_sweep_of_original_is_deleting(original: Deployment, tmp_path: Path) -> None:
+    objects = original.objects()
+    (objects[0].parent / DELETING_FILE).touch()
+    assert original.restore(tmp_path / "data") == 0
+    for path in objects:
+        path.unlink()
+    assert admin("verify", tmp_path / "data", "--bucket", original.bucket) == 0
 
 
 def test_restores_without_original_bucket_and_copies_no_object_twice(original: Deployment, tmp_path: Path) -> None:

@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
+from durable_streams_cluster.admin.objects import marker_path
 from durable_streams_cluster.cold_tier.checks import ACCEPT_LOSS_FILE, check_no_cold_data
-from durable_streams_cluster.cold_tier.ownership import Placement
+from durable_streams_cluster.cold_tier.ownership import DELETING_FILE, Placement
 from durable_streams_cluster.common.errors import ConfigError, Unavailable
 from durable_streams_cluster.streams.commands import Delete, SetWriteMode, WriteMode
 from tests.cluster.cold_tier.harness import BODY, DELAY_S, HOME, ColdNode, MemoryBucket, start_cold_node
@@ -126,6 +127,44 @@ async def test_shorter_delay_applies_once_the_previous_one_has_passed() -> None:
         await restarted.streams.submit(Delete(path))
     await restarted.run_tasks(12)
     assert not node.bucket.data_paths
+
+
+@pytest.mark.parametrize("requests_before_restore", range(10))
+async def test_restore_either_stops_sweep_or_sees_its_deletions(
+    requests_before_restore: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = await start_original()
+    (path,) = node.bucket.data_paths
+    prefix = node.state.claim.prefix
+    announcement = f"{prefix}/{DELETING_FILE}"
+    for stream in ("kept", "deleted"):
+        await node.streams.submit(Delete(stream))
+    await node.sweep()
+    await asyncio.sleep(DELAY_S)
+    node.bucket.requests.clear()
+    begin = node.bucket._begin
+    inherited: list[str] = []
+
+    async def restore_before_request(operation: str) -> None:
+        objects = node.bucket.objects
+        if node.bucket.requests.total() == requests_before_restore:
+            objects[marker_path(prefix, "0" * 16)] = b""
+            if path in objects and announcement not in objects:
+                inherited.append(path)
+        await begin(operation)
+
+    monkeypatch.setattr(node.bucket, "_begin", restore_before_request)
+    await node.sweep()
+    assert node.bucket.requests.total() <= 10, "the test must try every position"
+    assert node.bucket.data_paths.issuperset(inherited)
+
+
+async def test_sweep_removes_announcement_of_interrupted_sweep() -> None:
+    node = await start_original()
+    announcement = f"{node.state.claim.prefix}/{DELETING_FILE}"
+    node.bucket.objects[announcement] = b""
+    await node.sweep()
+    assert announcement not in node.bucket.objects
 
 
 async def roll_back_after_rewrite() -> ColdNode:

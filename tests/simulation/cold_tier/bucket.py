@@ -5,6 +5,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, TypeVar
 
+from durable_streams_cluster.cold_tier.ownership import DELETING_FILE
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.storage.object_store import REQUEST_TIMEOUT_S
 
@@ -134,7 +135,8 @@ class SimBucket:
             is_shared = not self._store.foreign_paths.isdisjoint(self._listed_paths)
             if is_shared or not path.startswith(f"{self._claimed_prefix}/"):
                 self._world.violations.append(f"{path} was deleted, but its prefix is not claimed or is used by a copy")
-            self._observer.check_deletion(path, self._process.driver.group.cluster_time_ms())
+            if not path.endswith(f"/{DELETING_FILE}"):
+                self._observer.check_deletion(path, self._process.driver.group.cluster_time_ms())
         await self._request(f"delete {path}", remove)
 
     async def _request(self, description: str, execute: Callable[[bool], T]) -> T:
