@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 from durable_streams_cluster.cold_tier.losses import find_missing_objects
+from durable_streams_cluster.cold_tier.ownership import MARKER_NUMBER
 from durable_streams_cluster.cold_tier.rows import scan_rows, select_live_extents
 from durable_streams_cluster.cold_tier.uploader import parse_object_number
 from durable_streams_cluster.common.errors import ConfigError
@@ -33,8 +34,8 @@ async def check_not_rolled_back(
 ) -> None:
     """Raise ConfigError if a later state of this shard has deleted objects that this state needs.
 
-    The sign is a missing object together with an unknown one. A missing object alone is no reason to refuse, because
-    no better data directory exists then.
+    The sign is a missing object together with an unknown one, or with an empty prefix, which a shard leaves once it has
+    deleted all its data. A missing object alone is no reason to refuse, because no better data directory exists then.
 
     Args:
         view: The replica's state.
@@ -55,17 +56,24 @@ async def check_not_rolled_back(
     accept_path = f"{state.claim.prefix}/{ACCEPT_LOSS_FILE}"
     if accept_path in unknown:
         return
+    # The age of a state is unknown before its first sweep. After a restore, it has no locations until it has run.
+    is_known_old = state.swept_wall_ms > 0 and bool(state.claim.locations)
+    is_emptied = is_known_old and not unknown and state.live_objects > state.inherited_objects
     if catch_up is not None:
         await catch_up()  # Every listed object of this cluster now has a row.
     async for row in scan_rows(view):
         unknown.discard(row.path)
-    if not any(map(parse_object_number, unknown)):
+    if is_emptied:
+        sign = f"{url} has nothing under that prefix (a wrong endpoint or mount has the same effect)"
+    elif any(0 < parse_object_number(path) < MARKER_NUMBER for path in unknown):
+        sign = f"{url} has newer objects"
+    else:
         return
     async for row in find_missing_objects(view, bucket):
         if any(select_live_extents(view, row, view.object_blocks(row.number))):
             raise ConfigError(
-                f"bucket: the data directory is an older copy, such as a volume snapshot: {url} has newer objects, and "
-                f"no longer has {row.path}, which this copy needs. Next step: start the newest data directory, or "
-                "restore a backup with durable-streams admin restore. To start without the missing data, create the "
-                f"file {url}/{accept_path}"
+                "bucket: the data directory is an older copy, such as a volume snapshot: it needs the missing "
+                f"object {row.path}, and {sign}. Next step: start the newest data directory, or restore a backup with "
+                "durable-streams admin restore. To start without the missing data, create the file "
+                f"{url}/{accept_path}"
             )

@@ -102,7 +102,6 @@ class ColdTier:
                 raise
             # The objects may be lost, and the node must still serve all other data.
             log.critical("the bucket lacks this cluster's objects", extra={"fields": {"error": str(error)}})
-            return
         await _check_at_startup(
             check_not_rolled_back(
                 group.view, self._bucket, self._url, self._cluster, group.wall_ms(), group.read_barrier

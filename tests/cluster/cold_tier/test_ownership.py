@@ -198,9 +198,26 @@ async def test_starts_on_snapshot_that_needs_no_missing_block() -> None:
     await snapshot.tier.check_data()
 
 
-async def test_starts_on_newest_directory_although_object_is_missing() -> None:
+async def test_refuses_snapshot_whose_prefix_was_emptied_until_loss_is_accepted() -> None:
     node = await start_original()
     await node.sweep()
+    snapshot = await node.copy()
+    for path in ("kept", "deleted"):
+        await node.streams.submit(Delete(path))
+    await node.sweep(5)
+    assert not node.bucket.objects
+    with pytest.raises(ConfigError, match="the data directory is an older copy"):
+        await snapshot.tier.check_data()
+    snapshot.bucket.objects[f"{snapshot.state.claim.prefix}/{ACCEPT_LOSS_FILE}"] = b""
+    await snapshot.tier.check_data()
+
+
+@pytest.mark.parametrize("was_restored", [False, True])
+async def test_starts_on_newest_directory_although_object_is_missing(was_restored: bool) -> None:
+    node = await start_original()
+    await node.sweep()
+    if was_restored:
+        node.bucket.objects[marker_path(node.state.claim.prefix, "0" * 16)] = b""
     del node.bucket.objects[node.bucket.data_paths.pop()]
     await asyncio.sleep(2 * DELAY_S)
     await (await node.copy()).tier.check_data()
