@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 
+from durable_streams_client.admin.backup.operations import FILES
 from durable_streams_client.admin.backup.repository import open_repository
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.common import add_connection_options, resolve_connection
@@ -56,6 +57,8 @@ def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> 
 
 async def _repair(options: argparse.Namespace) -> int:
     repository = open_repository(options.repository, os.environ)
+    if not await asyncio.to_thread(repository.list_names, FILES):
+        raise ConfigError(f"{options.repository} has no backups. Next step: correct REPOSITORY")
     admin = Admin(options.target, options.timeout, options.token, options.tls)
     bucket = open_bucket(await _fetch_bucket_url(admin), Metrics())
     async with admin.checkpoints() as checkpoints:

@@ -346,6 +346,11 @@ def test_repairs_bucket_of_running_node(original: Deployment, tmp_path: Path, ca
         assert read_streams(node) == STREAMS
 
 
+def test_repair_refuses_mistyped_repository(tmp_path: Path, capsys: Capture) -> None:
+    assert admin("repair-bucket", tmp_path / "typo") == 2
+    assert "has no backups" in capsys.readouterr().err
+
+
 class DamagingBucket(ObjectStoreBucket):
     """A bucket that records the uploaded objects, and truncates the second one."""
 
