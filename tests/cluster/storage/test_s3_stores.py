@@ -110,6 +110,14 @@ def test_distinguishes_missing_object_from_denied_read(open_client: OpenClient, 
         client.get("files/a2")
 
 
+@pytest.mark.usefixtures("store")
+def test_repository_does_not_list_placeholder_of_folder() -> None:
+    repository = open_repository(URL, os.environ)
+    for name in ("files/", "files/a"):
+        repository.put(name, io.BytesIO(b""))
+    assert repository.list_names("files") == ["a"]
+
+
 def test_missing_bucket_is_not_a_missing_object(open_client: OpenClient, store: FakeS3) -> None:
     client = open_client()
     store.failure = 404, "<Code>NoSuchBucket</Code>"

@@ -228,7 +228,9 @@ class S3Repository:
         prefix = f"{self._prefix}{folder}/"
         with self._translate_errors():
             pages = self._client.get_paginator("list_objects_v2").paginate(Bucket=self._bucket, Prefix=prefix)
-            return sorted(entry["Key"][len(prefix) :] for page in pages for entry in page.get("Contents", ()))
+            keys = [entry["Key"] for page in pages for entry in page.get("Contents", ())]
+        # Web consoles and file system gateways store an empty object that stands for the folder itself.
+        return sorted(key.removeprefix(prefix) for key in keys if key != prefix)
 
     def open(self, name: str) -> ObjectReader:
         """Open an object for reading. Failed reads resume with a range request."""
