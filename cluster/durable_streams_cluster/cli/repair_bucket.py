@@ -53,6 +53,8 @@ def _run(parser: CommandParser, argv: list[str], environ: Mapping[str, str]) -> 
         return asyncio.run(_repair(options))
     except (AdminError, RepositoryError, Unavailable) as error:
         return report(str(error), EXIT_FAULT)
+    except KeyboardInterrupt:
+        return report("interrupted. Next step: run the command again", EXIT_FAULT)
 
 
 async def _repair(options: argparse.Namespace) -> int:

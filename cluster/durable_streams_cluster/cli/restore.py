@@ -140,6 +140,8 @@ def _run(
         return report(str(error), EXIT_FAULT)
     except (RepositoryError, StorageError, Unavailable, ValueError) as error:
         return report(str(error), EXIT_FAULT)
+    except KeyboardInterrupt:
+        return report("interrupted. Next step: run the command again", EXIT_FAULT)
 
 
 def _restore(options: argparse.Namespace) -> int:

@@ -1,0 +1,23 @@
+"""The response of the long-running offline commands to SIGINT."""
+
+from unittest import mock
+
+import pytest
+
+from durable_streams_client.cli import main
+
+
+@pytest.mark.parametrize(
+    ("arguments", "function"),
+    [
+        (["restore", "repository", "data"], "restore.open_repository"),
+        (["verify", "data"], "restore.inspect_data_dir"),
+        (["repair-bucket", "repository"], "repair_bucket.open_repository"),
+    ],
+)
+def test_interrupted_command_names_next_step(
+    arguments: list[str], function: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with mock.patch(f"durable_streams_cluster.cli.{function}", side_effect=KeyboardInterrupt):
+        assert main.main(["admin", *arguments], environ={}) == 1
+    assert "interrupted. Next step: run the command again" in capsys.readouterr().err
