@@ -21,7 +21,13 @@ _LZ4, _ZSTD = 4, 7
 
 def find_markers(directory: Path, markers: Collection[str]) -> dict[str, set[str]]:
     """Return the names of the files that hold each marker that was found. The store may be open."""
-    found: dict[str, set[str]] = {}
+    found = find_bytes(directory, [marker.encode() for marker in markers])
+    return {marker.decode(): names for marker, names in found.items()}
+
+
+def find_bytes(directory: Path, markers: Collection[bytes]) -> dict[bytes, set[str]]:
+    """Search like ``find_markers``, but for binary markers such as encryption keys."""
+    found: dict[bytes, set[str]] = {}
     seen: set[tuple[Path, int]] = set()
     # A compaction can move a marker to a new file during the search, so continue until no file has appeared or grown.
     while files := set(_list_files(directory)) - seen:
@@ -31,7 +37,7 @@ def find_markers(directory: Path, markers: Collection[str]) -> dict[str, set[str
                 content = _decode(file.read_bytes())
                 for marker in markers:
                     # RocksDB's info log prints keys in hexadecimal.
-                    if marker.encode() in content or marker.encode().hex().upper().encode() in content:
+                    if marker in content or marker.hex().upper().encode() in content:
                         found.setdefault(marker, set()).add(file.name)
     return found
 

@@ -1,0 +1,30 @@
+"""Backups, restores and erasure keep their promises through generated sequences of operator actions."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.robustness.operator_actions.scenario import Scenario
+
+pytestmark = pytest.mark.integration
+
+SEEDS_PER_SEQUENCE = 6
+"""A whole sequence takes minutes, so the default of ``--seeds`` gives only three."""
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "sequence_seed" in metafunc.fixturenames:
+        one = metafunc.config.getoption("--seed")
+        count = max(1, metafunc.config.getoption("--seeds") // SEEDS_PER_SEQUENCE)
+        metafunc.parametrize("sequence_seed", range(count) if one is None else [one], ids="seed={}".format)
+
+
+def test_rules_hold_in_short_sequence(tmp_path: Path) -> None:
+    scenario = Scenario(tmp_path, seed=9)
+    scenario.run(scenario.list_actions()[:3])
+
+
+@pytest.mark.nightly(part="bucket")
+def test_rules_hold_in_long_sequence(tmp_path: Path, sequence_seed: int) -> None:
+    scenario = Scenario(tmp_path, sequence_seed)
+    scenario.run(scenario.list_actions())
