@@ -13,6 +13,7 @@ import hashlib
 import re
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatch
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -232,13 +233,13 @@ class Scenario:
         self.repair()
         self._take_plain_backup()
         backup = self._list_backups().backups[-1]
-        kind = self._rng.choice(("objects/", "objects/", "db/", "db/", "manifest"))
-        files = [file for file in backup.files if file.path.startswith(kind) and file.size]
+        pattern = self._rng.choice(("objects/*", "objects/*", "*.sst", "*", "manifest"))
+        files = [file for file in backup.files if fnmatch(file.path, pattern) and file.size]
         if not files:
             self._damage_file(self._repository / "backups" / f"{backup.id}.json", may_delete=False)
             return
         self._damage_file(self._repository / "files" / self._rng.choice(files).sha256)
-        if kind == "objects/":
+        if pattern == "objects/*":
             self._test_default_restore()  # The bucket has an intact copy.
 
     def repair(self) -> None:
@@ -256,6 +257,7 @@ class Scenario:
             named = [
                 backup_id for backup_id in self._backups if backup_id in output and f"{backup_id}: ok" not in output
             ]
+            assert [*self._backups][-1] not in named, "rule 3: the new backup has not repaired the file"
             self._terminal.delete_backups(named)
             self._record_backups()
             self._terminal.complete("backup verify", self._repository)
@@ -292,10 +294,10 @@ class Scenario:
         self._streams[name] += content
 
     def _choose_stream_to_delete(self) -> str:
-        """Return a random stream. Make sure that another one remains, so that the rules have data to check."""
+        """Return the oldest stream, which has the most copies. Make sure that another one remains to be checked."""
         while len(self._streams) == 1:
             self.write()
-        return self._rng.choice(sorted(self._streams))
+        return next(iter(self._streams))
 
     def _delete(self, name: str) -> None:
         self._inspect(self._host.data_dir)
