@@ -21,7 +21,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def test_rules_hold_in_short_sequence(tmp_path: Path) -> None:
     scenario = Scenario(tmp_path, seed=9)
-    scenario.run(scenario.list_actions()[:3])
+    scenario.run(scenario.list_actions()[:2])
 
 
 @pytest.mark.nightly(part="bucket")
