@@ -369,6 +369,10 @@ class RepositoryError(Exception):
     """A backup repository cannot be read or written, or does not contain a usable backup."""
 
 
+class LeftoversError(AdminError):
+    """Data remains in a backup repository that a command should have deleted."""
+
+
 class ModelError(Exception):
     """A model provider reported an error in its response stream."""
 

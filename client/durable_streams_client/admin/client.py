@@ -125,9 +125,10 @@ class Checkpoint:
                 remaining_bytes -= len(response.chunk)
                 yield response.chunk
         except grpc.aio.AioRpcError as error:
-            raise AdminError(
-                f"{self._target} aborted the backup: {_describe_error(error)}. {_RETRY_BACKUP_HINT}"
-            ) from error
+            message = f"{self._target} aborted the backup: {_describe_error(error)}"
+            if "Next step:" not in message:
+                message += f". {_RETRY_BACKUP_HINT}"
+            raise AdminError(message) from error
         except TimeoutError:
             raise AdminError(
                 f"{self._target} sent no backup data for {CHUNK_TIMEOUT_S:g} s. {_RETRY_BACKUP_HINT}"
@@ -370,7 +371,10 @@ class Admin:
             yield Checkpoints(topology.deployment or topology.cluster, await coordinator.take_checkpoints())
 
     async def topology(self) -> TopologyResponse:
-        """Return the deployment's IDs and shards, as the first target that responds reports them.
+        """Ask for the deployment's IDs and shards.
+
+        Returns:
+            The answer of the first target that responds.
 
         Raises:
             AdminError: No target responded.

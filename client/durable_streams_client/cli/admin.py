@@ -17,7 +17,7 @@ from durable_streams_client.admin.purge import PurgeProgress
 from durable_streams_client.cli import admin_output, argtypes, backup, common, membership
 from durable_streams_client.cli.output import printable
 from durable_streams_client.cli.parser import CommandParser
-from durable_streams_client.errors import AdminError
+from durable_streams_client.errors import AdminError, LeftoversError
 from durable_streams_proto.slots import MAX_SHARDS
 
 _EPILOG = """\
@@ -200,7 +200,7 @@ def _handle(action: _Action, parser: CommandParser, argv: list[str], environ: Ma
         common.resolve_connection(parser, options, environ)
     try:
         sys.stdout.write(asyncio.run(action(options)))
-    except backup.LeftoversError as error:
+    except LeftoversError as error:
         return common.report_error(str(error), backup.EXIT_LEFTOVERS)
     except AdminError as error:
         return common.report_error(str(error), common.EXIT_FAILED)

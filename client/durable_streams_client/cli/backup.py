@@ -17,7 +17,7 @@ from durable_streams_client.admin.backup.repository import Repository, open_repo
 from durable_streams_client.admin.client import Admin
 from durable_streams_client.cli.admin_output import bucket_failure, is_sealed, list_write_modes
 from durable_streams_client.cli.output import ProgressBar, format_table_lines, printable
-from durable_streams_client.errors import AdminError, RepositoryError
+from durable_streams_client.errors import AdminError, LeftoversError, RepositoryError
 
 DEFAULT_RATE = 50 * 2**20
 """The default read limit in bytes per second. It leaves disk bandwidth for the node."""
@@ -70,10 +70,6 @@ This backup is final. The deployment is sealed: it serves reads and rejects writ
 To go back before step 4, stop any new nodes, start the old ones, and run: {_UNSEAL_COMMAND}
 Then take an ordinary backup, which marks this one as outdated.
 """
-
-
-class LeftoversError(AdminError):
-    """Data remains in the repository that the command should have deleted."""
 
 
 async def execute(action: str, options: argparse.Namespace) -> str:

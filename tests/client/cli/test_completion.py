@@ -60,7 +60,7 @@ CREDENTIAL_FLAGS = ["--token", "--ca", "--cert", "--key"]
             "admin ",
             [
                 *("status", "members", "add", "promote", "remove", "transfer", "usage", "purge", "read-only", "doctor"),
-                *("recover", "backup", "restore", "verify"),
+                *("recover", "backup", "repair-bucket", "restore", "verify"),
             ],
         ),
         ("admin add --l", ["--learner"]),
