@@ -1,6 +1,7 @@
 """The pinning of a client to the first deployment that answers it."""
 
 from durable_streams_client.errors import BadRequestError
+from durable_streams_proto.topology import is_compatible
 
 DEPLOYMENT_KEY = "ds-deployment"
 """The gRPC metadata key of the deployment ID. It is also the ``field`` of the error from another deployment."""
@@ -22,6 +23,10 @@ class DeploymentPin:
         self.deployment = ""
 
     def accept(self, deployment: str) -> bool:
-        """Pin ``deployment`` if it is the first one. Return False if another one is pinned. Ignore an empty ID."""
-        self.deployment = self.deployment or deployment
-        return deployment in ("", self.deployment)
+        """Pin ``deployment`` and return True, unless an incompatible one is pinned. Ignore an empty ID."""
+        if not deployment:
+            return True
+        if self.deployment and not is_compatible(self.deployment, deployment):
+            return False
+        self.deployment = deployment
+        return True

@@ -3,6 +3,7 @@
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.common.text import quote_value
+from durable_streams_proto.topology import is_compatible
 
 
 def check_deployment(field: str, expected: str, deployment: str) -> None:
@@ -14,7 +15,7 @@ def check_deployment(field: str, expected: str, deployment: str) -> None:
     """
     if not deployment:
         raise Unavailable("this server has not learned its deployment ID yet")
-    if expected != deployment:
+    if not is_compatible(expected, deployment):
         raise BadRequest(
             field,
             f"is {quote_value(expected)}, but this server belongs to deployment {deployment}, which has other data. "

@@ -46,7 +46,9 @@ class TopologyWatcher:
         self.deployment = ""
         """The ID of the deployment in use. It is empty until a target has responded, and changes with a split."""
         self.origin = ""
-        """The ID that clients pin. It is empty until a target has responded, and constant afterwards."""
+        """The ID of the first deployment in a chain of splits. It is empty unless the one in use comes from a split."""
+        self.pinned_id = ""
+        """The ID that clients pin. It is empty until a target has responded."""
         self.shard_count = 1
         self.last_error: DurableStreamError | None = None
         """The reason why the last call failed."""
@@ -116,7 +118,9 @@ class TopologyWatcher:
                         # Around a split, both deployments may be running. Stay with one for as long as it has a leader.
                         if any(each.leader for each in self._reports.values()):
                             return
-                        self.deployment, self.origin = deployment, pinned_id_of(report)
+                        self.deployment = deployment
+                        self.origin = report.origin
+                        self.pinned_id = pinned_id_of(report)
                         self._reports, self._nodes = {}, {}
                     self._reports[address], self.shard_count = report, len(report.shards) or 1
                     self._update_nodes()
@@ -150,7 +154,7 @@ class GatewayTopology:
             cluster=upstream.deployment,
             node=GATEWAY_NODE_NAME,
             shard_count=upstream.shard_count,
-            origin=upstream.origin if upstream.origin != upstream.deployment else "",
+            origin=upstream.origin,
         )
 
     async def watch(self, send: Callable[[pb.TopologyResponse], Awaitable[None]]) -> None:

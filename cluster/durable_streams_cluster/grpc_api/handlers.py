@@ -130,10 +130,14 @@ class StreamsHandlers:
         self._known_streams = create_known_streams_limit(limits, metrics.limit_registry)
 
     def deployment(self) -> str:
-        """Return the ID that clients pin, which never changes once it is known. Until then, return an empty string."""
-        if not self._deployment and self._backend.value is not None:
-            self._deployment = pinned_id_of(self._backend.value.topology.current())
-        return self._deployment
+        """Return the ID that clients pin, or an empty string while it is unknown."""
+        if self._deployment or self._backend.value is None:
+            return self._deployment
+        report = self._backend.value.topology.current()
+        deployment = pinned_id_of(report)
+        if report.nodes:  # A node's ID never changes. A gateway reports no nodes, and its ID changes with a split.
+            self._deployment = deployment
+        return deployment
 
     def reauthenticate(self) -> None:
         """End all streaming calls, so that their clients reconnect and authenticate again."""

@@ -215,7 +215,7 @@ class Gateway:
             public_url=config.public_url,
             origins=config.origins,
             cache_all_pages=config.cache_all_pages,
-            deployment=lambda: self._topology.origin,
+            deployment=lambda: self._topology.pinned_id,
             extensions=[
                 *features.http,
                 partial(build_whoami_routes, server_kind="gateway"),

@@ -104,7 +104,7 @@ class TopologyResponse(_message.Message):
     """The number of shards. Only a gateway sets it, because it leaves `shards` empty."""
     origin: _builtins.str
     """Set if the deployment was split from a final backup: the ID of the first deployment in the chain of such splits. It
-    replaces the deployment ID in "ds-deployment", so that running clients continue after a split.
+    makes "ds-deployment" take the form ORIGIN/SHARD_COUNT/DEPLOYMENT, which lets running clients follow a split.
     """
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:

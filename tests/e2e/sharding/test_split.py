@@ -237,7 +237,7 @@ async def test_everything_continues_when_one_shard_becomes_two_and_four(tmp_path
             for server in (*operator.hosts, gateway):
                 response = await asyncio.to_thread(request, "GET", f"{server.url}/v1/whoami", revoked_token)
                 assert (response.status_code, "revoked" in response.text) == (401, True)
-                assert response.headers["stream-deployment"] == origin
+                assert response.headers["stream-deployment"].partition("/")[0] == origin
 
         await check_progress()
         for old, new in ((1, 2), (2, 4)):

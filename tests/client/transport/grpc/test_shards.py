@@ -275,6 +275,19 @@ async def test_follows_split_and_its_rollback() -> None:
         assert world.table.default.pin.deployment == "original"
 
 
+async def test_refuses_second_split_of_the_same_backup() -> None:
+    first, second = make_report(0, "n1"), make_report(0, "n1")
+    first.origin = second.origin = "original"
+    second.deployment = "second"
+    async with test_routing.discovering("seed") as world:
+        world.first_responses["seed"] = first
+        await world.start()
+        world.first_responses["seed"] = second
+        watch_of(world, "seed").responses.put_nowait(grpc.StatusCode.UNAVAILABLE)
+        await asyncio.sleep(PROBE_TIMEOUT_S)
+        assert world.table.default.pin.deployment == f"original/3/{first.deployment}"
+
+
 async def test_dials_members_of_shard_on_first_use() -> None:
     async with test_routing.discovering("seed") as world:
         await discover(world, 0, 1, 2)
