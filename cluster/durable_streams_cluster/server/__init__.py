@@ -12,6 +12,7 @@ Modules:
     security: TLS and auth files. The only place that decides whether authentication is enabled.
     readiness: The checks behind ``/readyz``.
     preflight: The startup checks that ``config check`` also runs.
+    store_check: Those of them that read the store.
     open_store: Opens and validates the data directory.
 
 A node starts in two stages. Its ops, gRPC and peer listeners start first, on a ``NodeCore``. Once the node has joined a

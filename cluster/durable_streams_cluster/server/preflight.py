@@ -7,17 +7,14 @@ import asyncio
 from pathlib import Path
 
 from durable_streams_client.transport.tls import Tls
-from durable_streams_cluster.cold_tier.checks import check_no_cold_data, check_not_rolled_back
-from durable_streams_cluster.cold_tier.ownership import check_has_objects
 from durable_streams_cluster.common.clock import SystemClock
-from durable_streams_cluster.common.errors import ConfigError, CorruptData, StorageError, Unavailable
+from durable_streams_cluster.common.errors import ConfigError, CorruptData, Unavailable
 from durable_streams_cluster.config.gateway import GatewayConfig
 from durable_streams_cluster.config.host import shard_config
 from durable_streams_cluster.config.node import Config
 from durable_streams_cluster.config.schema import Address, TlsFiles
 from durable_streams_cluster.config.server import ServerConfig
 from durable_streams_cluster.membership.relocation import Relocation, is_relocated
-from durable_streams_cluster.routing.assignment import check_assignment
 from durable_streams_cluster.routing.directory import build_mismatch_error
 from durable_streams_cluster.routing.directory_cache import DirectoryFile
 from durable_streams_cluster.server.security import Security
@@ -25,14 +22,9 @@ from durable_streams_cluster.storage import quarantine
 from durable_streams_cluster.storage.bucket import Bucket, check_access
 from durable_streams_cluster.storage.data_dir import check_shard_count, check_usable, check_writable, shard_data_dir
 from durable_streams_cluster.storage.identity import IdentityFile, StoredIdentity
-from durable_streams_cluster.storage.rocksdb.read_only import peek_store
-from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor
 from durable_streams_cluster.telemetry.tracing import create_span_factory
-
-STORE_ATTEMPTS = 3
-"""The number of attempts to read a store, whose files a running node may delete meanwhile."""
 
 
 def check_node(config: Config) -> None:
@@ -65,29 +57,9 @@ def _check_directory(config: Config, bucket: Bucket | None) -> None:
     if identity is not None:
         check_identity(config, identity)
         if identity.bootstrapped and (path / "synced-batch").exists():
-            _check_store(config, identity, bucket)
+            from durable_streams_cluster.server.store_check import check_store  # It loads RocksDB, which is slow.
 
-
-def _check_store(config: Config, identity: StoredIdentity, bucket: Bucket | None) -> None:
-    for attempts_left in reversed(range(STORE_ATTEMPTS)):
-        try:
-            with peek_store(Path(config.data_dir)) as kv:
-                asyncio.run(_check_state(config, identity, StreamReader(kv), bucket))
-        except StorageError:
-            if not attempts_left:
-                raise
-        else:
-            return
-
-
-async def _check_state(config: Config, identity: StoredIdentity, view: StreamReader, bucket: Bucket | None) -> None:
-    check_assignment(view.group_state(), config.shard, config.shards)
-    if bucket is None or config.bucket is None:
-        check_no_cold_data(view.bucket_state())
-        return
-    await check_has_objects(view, bucket, config.bucket)
-    if not identity.peers:  # Any other member catches up first.
-        await check_not_rolled_back(view, bucket, config.bucket, identity.cluster, SystemClock().wall_ms())
+            check_store(config, identity, bucket)
 
 
 def check_files(config: Config) -> None:
