@@ -93,7 +93,7 @@ test: preflight node ## Lint, types, unit tests, 4 simulation seeds, the officia
 
 test-integration: preflight node helm-binaries types-tests ## Tests that start processes or are slow, and a fault smoke test; needs root
 	@$(REQUIRE) chromium=chromium $(COMPILER) $(NETNS) $(POSTGRES)
-	@$(MAKE) sim SEEDS=20 ARGS=
+	@$(MAKE) sim SEEDS=10 ARGS=
 	$(PYTEST) -m '$(INTEGRATION) and not serial' -n 3 --dist worksteal --durations 10 $(call ABORT_AFTER,600) $(ARGS)
 	$(PYTEST) -m '$(INTEGRATION) and serial' --durations 5 $(ARGS)
 

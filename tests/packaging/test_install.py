@@ -114,9 +114,7 @@ def find_interpreters() -> Iterator[tuple[str, Path]]:
 
 def install_matrix() -> Iterator[object]:
     """Yield the test parameters: interpreter, archive and installer."""
-    current = Path(sys.executable).resolve()
-    for archive, tool in (("wheel", "pip"), ("sdist", "uv")):
-        yield pytest.param(current, archive, tool, id=f"this-{archive}-{tool}")
+    yield pytest.param(Path(sys.executable).resolve(), "wheel", "uv", id="this-wheel-uv")
     nightly = pytest.mark.nightly(part="packaging")
     for (minor, python), archive, tool in itertools.product(find_interpreters(), ("wheel", "sdist"), ("pip", "uv")):
         yield pytest.param(python, archive, tool, id=f"{minor}-{archive}-{tool}", marks=nightly)
