@@ -367,7 +367,8 @@ class RaftCore:
 
     def advance_cluster_time(self, cluster_ms: int) -> None:
         """Advance the cluster time that the leader sends in heartbeats."""
-        self._state.cluster_ms = max(self._state.cluster_ms, cluster_ms)
+        if cluster_ms > self._state.cluster_ms:  # noqa: PLR1730 (every step calls this, and max() is much slower)
+            self._state.cluster_ms = cluster_ms
 
     def set_disk_pressure(self, pressure: DiskPressure) -> None:
         """Set this node's disk pressure, which is reported to the leader and decides whether entries are accepted."""

@@ -21,7 +21,8 @@ def majority(voters: Collection[NodeId]) -> int:
 
 def committed_index(match: Mapping[NodeId, Index], voters: Collection[NodeId]) -> Index:
     """Return the highest index that is durable on a majority. Voters missing from ``match`` count as 0."""
-    indexes = sorted([match.get(voter, Index(0)) for voter in voters])
+    indexes = [match.get(voter, Index(0)) for voter in voters]
+    indexes.sort()
     return indexes[-majority(voters)]
 
 

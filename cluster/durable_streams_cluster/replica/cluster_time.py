@@ -29,7 +29,10 @@ class ClusterTime:
 
     def at(self, now: Now) -> int:
         """Return the cluster time at ``now``, in milliseconds."""
-        return self._base_ms if self.is_paused else self._base_ms + max(0, now.monotonic_ms - self._monotonic_ms)
+        elapsed_ms = now.monotonic_ms - self._monotonic_ms
+        if self.is_paused or elapsed_ms < 0:
+            return self._base_ms
+        return self._base_ms + elapsed_ms
 
     def set_paused(self, is_paused: bool, now: Now) -> None:
         """Stop or resume the clock at ``now``."""

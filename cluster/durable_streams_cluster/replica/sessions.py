@@ -135,13 +135,14 @@ class Sessions:
 
     def record(self, proposals: list[Proposal], outcomes: Sequence[Outcome | RetryableRejection], index: Index) -> None:
         """Store the outcomes of the routed writes of log entry ``index``, close sessions, and enforce the limits."""
-        for proposal, outcome in zip(proposals, outcomes, strict=True):
+        for number, proposal in enumerate(proposals):
             command = proposal.command
             tag: SessionTag | None = getattr(command, "session", None)
             if tag is None:
                 if type(command) is CloseSession:
                     self._close(command, index)
                 continue
+            outcome = outcomes[number]
             stored = outcome if type(outcome) is Appended else _encode_for_router(outcome)
             if stored is None:
                 continue

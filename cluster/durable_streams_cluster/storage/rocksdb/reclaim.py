@@ -221,6 +221,11 @@ class ReclaimQueue:
                 self._unflushed.append(deleted_range)
                 self._unflushed_bytes += deleted_range.reclaim_bytes
 
+    @property
+    def has_unflushed(self) -> bool:
+        """Whether the active memtable has deletions to reclaim."""
+        return bool(self._unflushed)
+
     def needs_flush(self, now_ms: int) -> bool:
         """Return whether the deletions in the active memtable justify an early flush."""
         if not self._unflushed:

@@ -280,7 +280,10 @@ class RocksKv(RocksReader):
         flushes because compaction cannot keep up with writes.
         """
         # On a nearly full disk, keep the memtables small so that the next open needs little space.
-        threshold_bytes = self._flush_bytes // 8 if self._disk_guard.is_low else self._flush_bytes
+        low_disk_bytes = self._flush_bytes // 8
+        if self._unflushed_bytes < low_disk_bytes and self._erasure is None and not self._reclaim_queue.has_unflushed:
+            return False  # Every step asks, so this common case comes first.
+        threshold_bytes = low_disk_bytes if self._disk_guard.is_low else self._flush_bytes
         # Flush deletions early only if they can be compacted. Otherwise, each flush would just add a file.
         should_reclaim = (
             self._reclaim_queue.needs_flush(self._clock.monotonic_ms()) or self._erasure_batch() is not None
