@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+from durable_streams_cluster.cold_tier.tier import PROBE_INTERVAL_S
 from durable_streams_cluster.common.limits import KIB, MIB
 from tests.e2e.bucket.harness import BINARY, count_requests, read_metric, wait_until_offloaded
 from tests.e2e.three_nodes import NODE_NAMES, get_readiness, start_servers, three_node_cluster
@@ -142,11 +143,15 @@ def test_stores_five_times_the_disk_and_replaces_a_node_without_downloads(
         shutil.rmtree(replaced.folder / "data")
         replaced.arguments = ["--node", name, "--join", f"{LOOPBACK}:{others[0].ports['peer']}"]
         applied_index = read_applied_index(others[0])
-        downloads, started_s = [count_requests(node, "get") for node in others], time.monotonic()
+        started_s = time.monotonic()
+        downloads = [count_requests(node, "get") for node in others]
         start_servers(replaced)
         wait_until(lambda: read_applied_index(replaced) >= applied_index, "the node did not catch up")
         report(f"an empty node caught up in {time.monotonic() - started_s:.1f} s")
-        assert count_requests(replaced, "get") <= 2, "only the checks of the access and the URL may read the bucket"
-        assert [count_requests(node, "get") for node in others] == downloads
+        requests = [count_requests(node, "get") for node in (replaced, *others)]
+        max_probes = 1 + (time.monotonic() - started_s) // PROBE_INTERVAL_S
+        # Besides its probes, the new node may only check the access and the URL.
+        for count, previous in zip(requests, [2, *downloads], strict=True):
+            assert count <= previous + max_probes
         asyncio.run(verify_all(replaced, writers))
         assert max(peaks_mib) <= MEMORY_BUDGET_MIB + PROCESS_OVERHEAD_MIB
