@@ -411,7 +411,7 @@ class RaftCore:
             self._pending_writes.append(_PendingWrite(self._ready_seq, state.hard_state, self._ticks))
         committed = self.log.take_committed(state.config.max_apply_bytes)
         now, later = state.send_now, state.send_once_durable
-        if not self._pending_writes:
+        if later and not self._pending_writes:
             now, later = now + later, []
         has_work = hard_state or entries or snapshot or now or later or committed or reads or state.failed_reads
         if not has_work and not state.events:

@@ -255,7 +255,8 @@ class RaftLog:
             stable = min(stable, Index(overwrite_from - 1))
         if self._overwrite_from is not None:
             stable = min(stable, Index(self._overwrite_from - 1))
-        self.durable = max(self.durable, stable)
+        if stable > self.durable:  # noqa: PLR1730 (max() is much slower)
+            self.durable = stable
 
     def commit_to(self, index: Index) -> None:
         """Advance the commit index to ``index``. It never decreases."""

@@ -39,7 +39,9 @@ class LogRetention:
         for entry in entries:
             while self._sizes and self._sizes[-1][0] >= entry.index:
                 self._bytes -= self._sizes.pop()[1]
-            size = max(MIN_ENTRY_BYTES, len(entry.data))
+            size = len(entry.data)
+            if size < MIN_ENTRY_BYTES:  # noqa: PLR1730 (max() is much slower)
+                size = MIN_ENTRY_BYTES
             self._sizes.append((entry.index, size))
             self._bytes += size
         return self._bytes > 2 * self._retained_bytes

@@ -56,7 +56,7 @@ class _MutableSession:
 
     def freeze(self) -> Session:
         """Return the session in its stored form."""
-        return Session(self.index, self.max_sequence, self.missing, dict(self.outcomes), self.is_closed)
+        return Session(self.index, self.max_sequence, self.missing, self.outcomes.copy(), self.is_closed)
 
 
 class Sessions:

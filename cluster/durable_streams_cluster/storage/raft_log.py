@@ -87,7 +87,8 @@ class RaftLogStore:
             self.first = ready.entries[0].index  # An empty log can start at any index after a snapshot.
         for entry in ready.entries:
             batch.put(ColumnFamily.LOG, keys.entry(entry.index), codecs.encode_entry(entry))
-            self.last = max(self.last, entry.index)
+            if entry.index > self.last:  # noqa: PLR1730 (max() is much slower)
+                self.last = entry.index
 
     def compact(self, batch: WriteBatch, keep_from: Index) -> None:
         """Add the deletion of the entries before ``keep_from`` to ``batch``.

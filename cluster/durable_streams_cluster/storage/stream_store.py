@@ -400,8 +400,11 @@ class StreamStore:
             self._extents.clear()
         if self._metas or self._paths or self._producers or self._records:
             committed.update_caches(self._paths, self._metas, self._producers, self._usages)
-            for staged in (self._paths, self._metas, self._user_metadata, self._producers, self._usages):
-                staged.clear()
+            self._paths.clear()
+            self._metas.clear()
+            self._user_metadata.clear()
+            self._producers.clear()
+            self._usages.clear()
             self._rewritten.clear()
             self._records = {}
             self._record_writes = []
