@@ -14,7 +14,7 @@ MAX_ATTEMPTS = 10
 
 @dataclass
 class ColdData:
-    """What the shards of a deployment keep in the bucket."""
+    """The extents and objects that the shards of a deployment store in the bucket."""
 
     extents: dict[str, list[ColdExtent]] = field(default_factory=dict)
     """The extents of each stream, by its path."""
