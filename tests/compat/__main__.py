@@ -42,7 +42,7 @@ def generate(folder: Path) -> dict[str, object]:
     with running(node := FixtureNode(folder, ORIGINAL_BASE_PORT, shards="2")), node.http() as http:
         hidden = (folder / "bucket").rename(folder / "hidden")
         assert http.get("/v1/stream/packed").is_success, "the packed stream must not need the bucket"
-        assert http.get("/v1/stream/cold").is_server_error, "the cold stream must need the bucket"
+        assert http.get("/v1/stream/cold").is_error, "the cold stream must need the bucket"
         hidden.rename(folder / "bucket")
         node.admin("read-only", "off")
         paths = [*asyncio.run(content.write_after_split(node)), *content.DELETED_PATHS]

@@ -85,6 +85,15 @@ def is_sealed(response: StatusResponse) -> bool:
     return all(_write_mode(group) == "sealed" for group in groups)
 
 
+def has_seals(response: StatusResponse, seal_ids: Sequence[str]) -> bool:
+    """Return whether every shard that has responded has the given seal. ``seal_ids`` is indexed by shard number."""
+    for group, seal_id in zip(_groups(response), seal_ids, strict=False):
+        report = _latest_report(group)
+        if report is not None and report.seal_id != seal_id:
+            return False
+    return True
+
+
 def is_read_only(response: StatusResponse) -> bool:
     """Return whether any shard in the response is known to be read-only or sealed."""
     return any(_write_mode(group) in _READ_ONLY_MODES for group in _groups(response))

@@ -158,7 +158,7 @@ async def _take_final_backup(
 ) -> tuple[Manifest, str]:
     """Seal the deployment and back it up. Unless it is sealed already, take an ordinary backup first.
 
-    That backup copies the bulk of the data while writes continue. It also marks earlier final backups as outdated.
+    That backup copies the bulk of the data while writes continue.
     """
     status = await admin.status()
     if problem := bucket_failure(status):

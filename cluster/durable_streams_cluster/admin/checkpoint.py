@@ -29,7 +29,7 @@ from durable_streams_cluster.storage.codecs import AppliedState
 from durable_streams_cluster.storage.data_dir import CHECKPOINT_DIR
 from durable_streams_cluster.storage.identity import StoredIdentity
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.streams.commands import MarkObject, WriteMode
+from durable_streams_cluster.streams.commands import MarkObject
 from durable_streams_cluster.streams.objects import ObjectRow
 from durable_streams_proto.v1.admin_pb2 import CheckpointFile, CheckpointManifest, CheckpointRequest, CheckpointResponse
 
@@ -107,7 +107,7 @@ class CheckpointService:
             file_indexes = request.file_indexes if isinstance(request, CheckpointRequest) else ()
             if len(file_indexes) > len(manifest.files) or any(index >= len(manifest.files) for index in file_indexes):
                 raise BadRequest("file_indexes", f"is out of range: the checkpoint has {len(manifest.files)} files")
-            if manifest.is_sealed:
+            if manifest.seal_id:
                 await self._check_no_lost_objects()  # This comes after the manifest, because holds must be short.
             for index in file_indexes:
                 file = manifest.files[index]
@@ -154,7 +154,7 @@ class CheckpointService:
             shard_count=applied.group.shard_count,
             generation_floor=applied.group.generation_floor,
             next_stream_id=applied.group.next_stream_id,
-            is_sealed=applied.group.write_mode is WriteMode.SEALED,
+            seal_id=applied.group.seal_id,
             origin=applied.group.origin,
         )
         await asyncio.to_thread(_add_objects, manifest, rows)

@@ -121,6 +121,7 @@ class StatusReporter:
             traffic=self._traffic(),
             streams=state.streams,
             write_mode=state.write_mode.value,
+            seal_id=state.seal_id,
             erasure=self._eraser.status() if self._eraser else ErasureStatus(completed_purge=state.last_purge),
             bucket=self._bucket() if self._bucket else None,
             followers=[FollowerProgress(node=node, match_index=progress.match) for node, progress in followers.items()],

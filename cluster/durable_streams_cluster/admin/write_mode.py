@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import secrets
 
 from durable_streams_cluster.admin.holds import CALL_TIMEOUT_S
 from durable_streams_cluster.api.shards import Method, ShardCalls
@@ -28,7 +29,7 @@ class WriteModeSetter:
     async def set_mode(self, request: SetWriteModeRequest) -> SetWriteModeResponse:
         """Commit the mode on every shard. A shard that fails does not affect the others. Raises BadRequest."""
         try:
-            command = SetWriteMode(WriteMode(request.mode), request.unseal)
+            command = SetWriteMode(WriteMode(request.mode), request.unseal, seal_id=secrets.token_hex(8))
         except ValueError:
             raise BadRequest("mode", f"must be one of {', '.join(mode.value for mode in WriteMode)}") from None
         shards = range(self._shards.slots.shard_count)

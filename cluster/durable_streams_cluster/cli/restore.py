@@ -17,7 +17,7 @@ from durable_streams_client.admin.backup import operations
 from durable_streams_client.admin.backup.manifest import Manifest, parse_sequence
 from durable_streams_client.admin.backup.repository import Repository, open_repository
 from durable_streams_client.admin.client import Admin
-from durable_streams_client.cli.admin_output import is_sealed
+from durable_streams_client.cli.admin_output import has_seals
 from durable_streams_client.cli.common import add_connection_options, add_output_option, resolve_connection
 from durable_streams_client.cli.output import ProgressBar
 from durable_streams_client.cli.parser import CommandParser
@@ -275,7 +275,7 @@ def _check_current(repository: Repository, backup: Manifest, options: argparse.N
         )
     if status.cluster != backup.cluster:
         _warn("--target does not reach the old deployment. Make sure that it has not been unsealed since this backup")
-    elif not is_sealed(status):
+    elif not has_seals(status, backup.seal_ids):
         raise ConfigError(f"the final backup {backup.id} is outdated, because its deployment was unsealed. {advice}")
 
 

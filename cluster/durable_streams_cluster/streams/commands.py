@@ -394,6 +394,8 @@ class SetWriteMode(msgspec.Struct, frozen=True, array_like=True, tag=71):
 
     mode: WriteMode
     unseal: bool = False
+    seal_id: str = ""
+    """A random ID, which the shard stores if this command seals it."""
     path: ClassVar[str] = ""
 
 

@@ -49,6 +49,7 @@ def restore_group(state: GroupState, point: RestorePoint, jitter: int) -> GroupS
         holds=(),
         restored_from=point.backup_id,
         deployment="",
+        seal_id="",
     )
     # A final backup has lost nothing. But its deployment may be unsealed, and must not issue this one's offsets then.
     restored = skip_lost_generations(restored, jitter)

@@ -94,6 +94,8 @@ class GroupState(msgspec.Struct, frozen=True, array_like=True):
     """An upper bound on the subscriptions' fencing tokens that were lost in a restore or an unsafe recovery."""
     is_tentative: bool = False
     """Whether the shard comes from a split and has never been writable, so that the operator may still discard it."""
+    seal_id: str = ""
+    """The ID of the current seal, or empty. A final backup with another ID may lack writes."""
 
     @property
     def is_read_only(self) -> bool:

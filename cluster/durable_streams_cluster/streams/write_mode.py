@@ -23,7 +23,11 @@ def set_write_mode(state: GroupState, command: SetWriteMode) -> tuple[WriteModeS
     if state.write_mode is WriteMode.SEALED and not command.unseal:
         return WriteModeSet(state.write_mode), ()
     is_tentative = state.is_tentative and command.mode is not WriteMode.WRITABLE
-    return WriteModeSet(command.mode), (PutGroup(replace(state, write_mode=command.mode, is_tentative=is_tentative)),)
+    seal_id = ""
+    if command.mode is WriteMode.SEALED:
+        seal_id = state.seal_id or command.seal_id
+    changed = replace(state, write_mode=command.mode, is_tentative=is_tentative, seal_id=seal_id)
+    return WriteModeSet(command.mode), (PutGroup(changed),)
 
 
 def check_writable(state: GroupState, command: Command) -> ReadOnly | None:

@@ -308,7 +308,7 @@ class CheckpointManifest(_message.Message):
     GENERATION_FLOOR_FIELD_NUMBER: _builtins.int
     SHARD_COUNT_FIELD_NUMBER: _builtins.int
     NEXT_STREAM_ID_FIELD_NUMBER: _builtins.int
-    IS_SEALED_FIELD_NUMBER: _builtins.int
+    SEAL_ID_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     PREFIXES_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
@@ -328,8 +328,8 @@ class CheckpointManifest(_message.Message):
     """The number of shards in the deployment. A backup needs one checkpoint of each."""
     next_stream_id: _builtins.int
     """The lowest stream ID that the shard may still allocate."""
-    is_sealed: _builtins.bool
-    """Whether the shard was sealed, so that it accepts no write after the checkpoint."""
+    seal_id: _builtins.str
+    """The random ID of the shard's seal, or empty if it was not sealed. The shard accepts no write while it has this seal."""
     origin: _builtins.str
     """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
     @_builtins.property
@@ -352,13 +352,13 @@ class CheckpointManifest(_message.Message):
         generation_floor: _builtins.int = ...,
         shard_count: _builtins.int = ...,
         next_stream_id: _builtins.int = ...,
-        is_sealed: _builtins.bool = ...,
+        seal_id: _builtins.str = ...,
         origin: _builtins.str = ...,
         prefixes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "is_sealed", b"is_sealed", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "prefixes", b"prefixes", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "feature_level", b"feature_level", "files", b"files", "generation_floor", b"generation_floor", "index", b"index", "instance_id", b"instance_id", "next_stream_id", b"next_stream_id", "node", b"node", "origin", b"origin", "prefixes", b"prefixes", "seal_id", b"seal_id", "shard_count", b"shard_count", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

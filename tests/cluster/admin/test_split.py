@@ -25,7 +25,7 @@ from durable_streams_cluster.storage.rocksdb.read_only import ReadOnlyStore
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.commands import WriteMode
 from durable_streams_proto.slots import SlotMap
-from tests.cluster.admin.test_bucket_backup import Capture, admin, back_up, gauge, list_objects
+from tests.cluster.admin.test_bucket_backup import Capture, admin, gauge, list_objects
 from tests.e2e.sharding.test_split import running_deployment
 from tests.support.server_process import LOOPBACK, Server, running, wait_until
 
@@ -60,10 +60,10 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Backups:
         wait_until(lambda: gauge(node, "objects") > 0, "nothing was offloaded")
         assert admin("backup", "create", repository, "--final", *target) == 0
         assert admin("read-only", "off", "--unseal", *target) == 0
-        assert back_up(node, repository) == 0
         for _ in range(2):
             assert admin("backup", "create", repository, "--final", *target) == 0
-    ordinary, outdated, *_, repeated, _newest = operations.list_backups(FileRepository(repository)).backups
+    ordinary, outdated, *between, repeated, _newest = operations.list_backups(FileRepository(repository)).backups
+    assert admin("backup", "delete", repository, *(backup.id for backup in between)) == 0
     return Backups(repository, bucket, ordinary.id, outdated.id, repeated.id)
 
 
@@ -120,6 +120,8 @@ def test_rejects_final_backup_after_unsealing_or_succession(tmp_path: Path) -> N
         command = "restore", repository, "--backup", final.id, "--split-into", "2"
         operator.admin(*command, str(operator.hosts[0].folder / "data-2"))
         operator.admin("read-only", "off", "--unseal")
+        assert "its deployment was unsealed" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
+        operator.admin("backup", "create", str(tmp_path / "other-repository"), "--final")
         assert "its deployment was unsealed" in operator.admin(*command, str(tmp_path / "rejected"), succeeds=False)
         operator.stop()
         operator.start("data-2", 2)

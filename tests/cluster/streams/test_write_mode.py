@@ -25,3 +25,14 @@ def test_successor_of_a_split_rejects_revocations_until_it_has_been_writable() -
     successor = change_mode(successor, WriteMode.WRITABLE)
     successor = change_mode(successor, WriteMode.READ_ONLY)
     assert check_writable(successor, REVOCATION) is None
+
+
+def test_seal_keeps_its_id_until_the_shard_is_unsealed() -> None:
+    state = GroupState()
+    seal_ids = []
+    for mode in (WriteMode.SEALED, WriteMode.SEALED, WriteMode.READ_ONLY, WriteMode.SEALED):
+        _, (write,) = set_write_mode(state, SetWriteMode(mode, unseal=True, seal_id=f"seal-{len(seal_ids)}"))
+        assert isinstance(write, PutGroup)
+        state = write.state
+        seal_ids.append(state.seal_id)
+    assert seal_ids == ["seal-0", "seal-0", "", "seal-3"]

@@ -41,8 +41,8 @@ class ShardBackup:
     files: tuple[StoredFile, ...]
     next_stream_id: int
     """The lowest stream ID that the shard could still allocate."""
-    is_sealed: bool
-    """Whether the shard was sealed when the checkpoint was taken."""
+    seal_id: str
+    """The ID of the seal that the shard had when the checkpoint was taken. Empty if it was not sealed."""
     origin: str = ""
     """The ID of the first deployment in the chain of splits that led to this one. Empty if there was no split."""
 
@@ -79,7 +79,12 @@ class Manifest:
     @property
     def is_final(self) -> bool:
         """Whether all shards were sealed, so that the deployment accepts no write after this backup."""
-        return all(shard.is_sealed for shard in self.shards)
+        return all(self.seal_ids)
+
+    @property
+    def seal_ids(self) -> list[str]:
+        """The seal ID of each shard. Two final backups have the same writes if their seal IDs are equal."""
+        return [shard.seal_id for shard in self.shards]
 
     @property
     def index(self) -> int:

@@ -180,7 +180,7 @@ async def create_backup(
             )
         # Do not use a thread, which could write the manifest after a cancellation has removed the marker.
         repository.put(f"{BACKUPS}/{backup_id}.json", io.BytesIO(manifest.to_json()))
-        if not any(shard.is_sealed for shard in shards):
+        if not any(manifest.seal_ids):
             await asyncio.to_thread(_forget_splits, repository, cluster, split_records)
     return manifest
 
@@ -286,7 +286,7 @@ class _Uploader:
             feature_level=source.feature_level,
             files=tuple(files),
             next_stream_id=source.next_stream_id,
-            is_sealed=source.is_sealed,
+            seal_id=source.seal_id,
             origin=source.origin,
         )
 
@@ -391,7 +391,7 @@ def find_superseding(final: Manifest, backups: Sequence[Manifest]) -> Manifest |
     """Return a backup which proves that the deployment of a final backup has since been unsealed or succeeded."""
     history = sort_by_age([final, *(other for other in backups if other.origin == final.origin)])
     for other in reversed(history[history.index(final) :]):
-        if other.cluster != final.cluster or not other.is_final:
+        if other.seal_ids != final.seal_ids:
             return other
     return None
 

@@ -16,7 +16,7 @@ from durable_streams_client.admin.backup.manifest import (
 
 SST = StoredFile("db/000009.sst", 7, "0" * 64, "content-9")
 CURRENT = StoredFile("db/CURRENT", 16, "1" * 64, "")
-SHARD = ShardBackup("n1", "9", 2, 7, 3, "0.1.0", 6, (SST, CURRENT), next_stream_id=5, is_sealed=False)
+SHARD = ShardBackup("n1", "9", 2, 7, 3, "0.1.0", 6, (SST, CURRENT), next_stream_id=5, seal_id="")
 BACKUP = Manifest("x-7", "2026-12-20T05:52:38Z", "c-1", (SHARD,))
 
 
@@ -26,7 +26,7 @@ def test_json_round_trip() -> None:
 
 
 def test_backup_is_final_only_if_every_shard_is_sealed() -> None:
-    sealed = replace(SHARD, is_sealed=True)
+    sealed = replace(SHARD, seal_id="seal")
     assert replace(BACKUP, shards=(sealed, sealed)).is_final
     assert not replace(BACKUP, shards=(sealed, SHARD)).is_final
 

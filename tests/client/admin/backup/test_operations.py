@@ -186,10 +186,22 @@ async def test_slow_backup_is_older_than_one_that_overtakes_it(tmp_path: Path) -
     assert [backup.index for backup in operations.list_backups(repository).backups] == [1, 2]
 
 
+@pytest.mark.parametrize(("seal_id", "is_superseded"), [("first", False), ("second", True), ("", True)])
+def test_final_backup_is_superseded_unless_newer_backups_have_its_seal(
+    tmp_path: Path, seal_id: str, is_superseded: bool
+) -> None:
+    repository = FileRepository(tmp_path)
+    checkpoints = [FakeCheckpoint(), FakeCheckpoint()]
+    checkpoints[0].manifest.seal_id = "first"
+    checkpoints[1].manifest.seal_id = seal_id
+    final, newer = [back_up(checkpoint, repository) for checkpoint in checkpoints]
+    assert operations.find_superseding(final, [final, newer]) == (newer if is_superseded else None)
+
+
 def test_final_backup_is_superseded_by_a_successor_whose_clock_is_behind(tmp_path: Path) -> None:
     repository = FileRepository(tmp_path)
     sealed = FakeCheckpoint()
-    sealed.manifest.is_sealed = True
+    sealed.manifest.seal_id = "first"
     successor = FakeCheckpoint(cluster="successor")
     successor.manifest.origin = "c"
     final = back_up(sealed, repository)
@@ -267,9 +279,9 @@ def test_backup_fails_if_its_files_are_deleted(tmp_path: Path) -> None:
     assert operations.list_backups(FileRepository(tmp_path)).backups == []
 
 
-@pytest.mark.parametrize(("is_sealed", "remaining"), [(True, ["c_early"]), (False, [])])
+@pytest.mark.parametrize(("seal_id", "remaining"), [("first", ["c_early"]), ("", [])])
 def test_backup_of_unsealed_deployment_deletes_its_earlier_split_records(
-    tmp_path: Path, is_sealed: bool, remaining: list[str]
+    tmp_path: Path, seal_id: str, remaining: list[str]
 ) -> None:
     repository = FileRepository(tmp_path)
 
@@ -279,6 +291,6 @@ def test_backup_of_unsealed_deployment_deletes_its_earlier_split_records(
     record("c_early")
     record("other_early")
     checkpoint = FakeCheckpoint(CURRENT=b"x")
-    checkpoint.manifest.is_sealed = is_sealed
+    checkpoint.manifest.seal_id = seal_id
     back_up_shards([checkpoint], repository, on_progress=lambda *_: record("c_late"))
     assert repository.list_names(operations.SPLITS) == [*remaining, "c_late", "other_early"]
