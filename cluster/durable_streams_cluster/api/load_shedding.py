@@ -23,8 +23,10 @@ MIN_QUEUED_WRITES = 4
 """The number of writes that an overloaded queue holds whatever their size."""
 MIN_OVERLOADED_PASS_MS = 100
 """The shortest pass that can show overload. The durations of shorter ones vary too much."""
+MIN_GROWING_BYTES = 128 * 1024
+"""The smallest queue whose growth shows overload. On a busy host, that of a few dozen clients grows by chance."""
 STANDING_PASS_MS = 3_000
-"""A pass this long shows overload without growth, because timeouts or other limits may keep the queue from growing."""
+"""Two consecutive passes this long show overload without growth, which timeouts or other limits may prevent."""
 MIN_STANDING_GROWTH = 0.95
 """A queue that ends such a pass with a smaller fraction of its initial size is draining."""
 STALL_FACTOR = 3
@@ -122,13 +124,16 @@ class LoadShedder:
         expected_ms = previous.duration_ms * max(1, size_ratio)
         has_stalled = not current.completed_bytes or current.duration_ms > STALL_FACTOR * expected_ms
         growth = queued_bytes / current.initial_bytes
-        if not has_stalled and current.duration_ms >= STANDING_PASS_MS and growth >= MIN_STANDING_GROWTH:
+        is_standing = min(previous.duration_ms, current.duration_ms) >= STANDING_PASS_MS
+        if is_standing and not has_stalled and growth >= MIN_STANDING_GROWTH:
             return True
         if growth <= 1:
             self._first_growing_pass_ms = None
             return False
         if has_stalled or self._first_growing_pass_ms is None:
             self._first_growing_pass_ms = current.duration_ms
+        if queued_bytes < MIN_GROWING_BYTES:
+            return False
         if current.duration_ms < max(MIN_OVERLOADED_PASS_MS, 2 * self._first_growing_pass_ms):
             return False
         # The limit must be in place before the next pass, in which the queue will grow by the same factor.

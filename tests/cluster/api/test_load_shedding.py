@@ -107,6 +107,11 @@ def test_disk_with_a_high_latency_rejects_nothing(load_factor: float) -> None:
     assert run(lambda _: load_factor, latency_ms=lambda now_ms: 2 if now_ms < 5_000 else 1_500).rejected == 0
 
 
+def test_few_writers_on_a_host_with_erratic_pauses_are_not_rejected(seed: int) -> None:
+    rng = Random(seed)
+    assert run(lambda _: 0.03, latency_ms=lambda _: rng.choice([50, 150, 400, 1_000, 2_500])).rejected == 0
+
+
 def test_limit_ends_if_a_shorter_queue_does_not_lower_the_delay() -> None:
     def arrivals(now_ms: int) -> float:
         return 3 if now_ms < 5_000 else 0.3
