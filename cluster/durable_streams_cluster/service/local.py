@@ -581,9 +581,11 @@ class LocalStreamService:
         await self._prefetcher.load(
             plan_range(self._view, ref, meta, start.position, start.position + bounds.max_bytes)
         )
-        if not is_stored_data_unchanged(self._view, ref, meta, start.position):
+        # A trim up to ``start`` deletes the record that ends there. Only the new head then shows that it is a boundary.
+        current = self._view.meta(ref)
+        if current is None or not is_stored_data_unchanged(self._view, ref, meta, start.position):
             return None
-        result = self._read_cached(ref, meta, start, bounds)
+        result = self._read_cached(ref, current, start, bounds)
         return await result() if callable(result) else result
 
     def _read_cached(

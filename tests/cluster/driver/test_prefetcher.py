@@ -26,9 +26,9 @@ from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.retention import RetentionManager
 from durable_streams_cluster.service.segment_server import Query, ReadRecords, SegmentServer
-from durable_streams_cluster.storage.prefetch import is_warm_append, plan_stream
+from durable_streams_cluster.storage.prefetch import Plan, is_warm_append, plan_stream
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
-from durable_streams_cluster.streams.commands import Delete, Fork, LeaseTerms, Producer
+from durable_streams_cluster.streams.commands import Delete, Fork, LeaseTerms, Producer, Trim
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamRef
 from durable_streams_cluster.streams.offsets import Offset
 from durable_streams_cluster.streams.outcomes import Appended, Created
@@ -206,6 +206,28 @@ async def test_writes_keep_their_order_while_one_waits_for_the_disk(tmp_path: Pa
             page = await streams.read(path, OffsetSentinel.START)
             assert isinstance(page, Page)
             assert page.content[APPENDS_PER_STREAM * APPEND_BYTES :] == end
+
+
+async def test_read_succeeds_if_the_stream_is_trimmed_to_its_offset_while_it_waits_for_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await store_history(tmp_path)
+    async with running_node(tmp_path) as (driver, streams):
+        path = PATHS[50]
+        await driver.group.prefetcher.load(plan_stream(driver.group.view, path))
+        stream = driver.group.view.find_live(path)
+        assert stream is not None
+        offset = stream[1].offset_at(5 * APPEND_BYTES)
+
+        async def trim_instead_of_loading(_plan: Plan) -> None:
+            monkeypatch.undo()
+            await streams.submit(Trim(path, None, offset.position, offset.generation))
+
+        monkeypatch.setattr(driver.group.prefetcher, "load", trim_instead_of_loading)
+        page = await streams.read(path, offset)
+        assert driver.group.view.meta(stream[0]) != stream[1], "the read must have waited for the disk"
+        assert isinstance(page, Page)
+        assert len(page.content) == APPENDS_PER_STREAM * APPEND_BYTES - offset.position
 
 
 async def test_requests_that_wait_for_the_disk_fail_cleanly_when_the_node_stops(tmp_path: Path) -> None:
