@@ -2,6 +2,8 @@
 
 import asyncio
 import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import httpx
@@ -14,6 +16,7 @@ pytestmark = pytest.mark.nightly(part="browser")
 
 READERS = 30
 TEXT = {"Content-Type": "text/plain"}
+LONG_POLL_TIMEOUT_S = 4
 
 
 async def test_readers_share_one_request_unless_they_have_credentials(tmp_path: Path) -> None:
@@ -49,3 +52,43 @@ async def test_readers_share_one_request_unless_they_have_credentials(tmp_path: 
             assert origin_reads == READERS
             async with client.stream("GET", stream, params={"live": "sse", "offset": "-1"}) as events:
                 assert await anext(events.aiter_lines()) == "event: data"
+
+
+@asynccontextmanager
+async def cached_stream(directory: Path) -> AsyncIterator[tuple[httpx.AsyncClient, str, str]]:
+    """Create a stream behind the cache. Yield a client, the stream's URL and its tail offset."""
+    arguments = [
+        "--in-memory",
+        f"--long-poll-timeout={LONG_POLL_TIMEOUT_S}s",
+        "--public-url=https://streams.example.com",
+    ]
+    with (
+        running_server(*arguments, folder=directory / "node") as node,
+        running_nginx(directory / "nginx", [node.ports["http"]], has_cache=True) as url,
+    ):
+        trust = ssl.create_default_context(cafile=directory / "nginx" / CERTIFICATE)
+        async with httpx.AsyncClient(verify=trust, timeout=3 * LONG_POLL_TIMEOUT_S) as client:
+            stream = f"{url}/v1/stream/s"
+            created = await client.put(stream, headers=TEXT, content="start")
+            yield client, stream, created.headers["stream-next-offset"]
+
+
+async def test_readers_that_start_at_now_all_receive_the_next_append(tmp_path: Path) -> None:
+    async with cached_stream(tmp_path) as (client, stream, _):
+        query = {"live": "long-poll", "offset": "now"}
+        reads = asyncio.gather(*(client.get(stream, params=query) for _ in range(3)))
+        await asyncio.sleep(LONG_POLL_TIMEOUT_S / 2)
+        await client.post(stream, headers=TEXT, content="token")
+        assert {read.text for read in await reads} == {"token"}
+
+
+async def test_readers_of_an_idle_stream_share_one_timeout(tmp_path: Path) -> None:
+    """If each waited for the timeouts of the others, it would exceed the client's timeout."""
+    async with cached_stream(tmp_path) as (client, stream, offset):
+        query = {"live": "long-poll", "offset": offset}
+        for _ in range(2):
+            reads = await asyncio.gather(*(client.get(stream, params=query) for _ in range(READERS)))
+            assert {read.status_code for read in reads} == {204}
+            (cursor,) = {read.headers["stream-cursor"] for read in reads}
+            assert int(cursor) > int(query.get("cursor", 0))
+            query["cursor"] = cursor
