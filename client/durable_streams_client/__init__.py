@@ -10,7 +10,7 @@ enforces this.
 
 - ``errors``, ``types``: exceptions and values.
 - ``_internal``: encoding and retry helpers.
-- ``tokens``: token minting.
+- ``paths``, ``tokens``: the paths of tenants, and token minting.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
 - ``streams``: stream handles, producers, writer leases and consumers.
 - ``subscriptions``: subscription handles, workers and webhook verification.
@@ -69,9 +69,11 @@ from durable_streams_client.errors import (
     TooManyLeasesError,
     TxidNotObservedError,
     UnavailableError,
+    UnsupportedPartError,
     WebhookVerificationError,
     WorkLostError,
 )
+from durable_streams_client.paths import tenant_prefix
 from durable_streams_client.streams.consumer import Consumer, FileOffsetStore, OffsetStore
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
@@ -179,9 +181,11 @@ __all__ = [
     "TooManyLeasesError",
     "TxidNotObservedError",
     "UnavailableError",
+    "UnsupportedPartError",
     "WebhookVerificationError",
     "WorkItem",
     "WorkLostError",
     "Worker",
     "WriterLease",
+    "tenant_prefix",
 ]

@@ -377,6 +377,13 @@ class ModelError(Exception):
     """A model provider reported an error in its response stream."""
 
 
+class UnsupportedPartError(ValueError):
+    """A chat message has a part, such as a video, that cannot be sent to the model.
+
+    By default, the chat helpers show this error's text on the page, so that the user can remove the part.
+    """
+
+
 class TxidNotObservedError(TimeoutError):
     """A ``StreamDB`` did not read a transaction back from its stream.
 

@@ -16,12 +16,12 @@ import hashlib
 import hmac
 import json
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
 
-from durable_streams_proto.scopes import PATHLESS_SCOPES, WILDCARD, parse_path_scope
+from durable_streams_proto.scopes import ALL, PATHLESS_SCOPES, WILDCARD, parse_path_scope
 
 ISSUER = "durable-streams"
 """The ``iss`` claim of tokens that are signed with a cluster's own keys."""
@@ -29,7 +29,12 @@ MIN_KEY_LENGTH = 32
 """The minimum length of a signing key, in characters."""
 
 Paths = str | Sequence[str]
-"""One or more stream paths. A trailing ``/`` matches all paths under that prefix, and ``*`` matches every stream."""
+"""One or more stream paths, without percent-encoding.
+
+A path matches exactly one stream, unless it ends with ``/``: ``users/ann/`` matches every stream under that prefix,
+but not ``users/ann`` or ``users/ann2/a``. The path ``*`` matches every stream. No other character has a special
+meaning. To put a user's name in a path, use ``tenant_prefix``, which also escapes slashes.
+"""
 
 
 def mint(
@@ -38,7 +43,11 @@ def mint(
     read: Paths = (),
     append: Paths = (),
     create: Paths = (),
+    delete: Paths = (),
+    list: Paths = (),  # noqa: A002
     subscribe: Paths = (),
+    wake: Paths = (),
+    all: Paths = (),  # noqa: A002
     allow: Sequence[str] = (),
     subject: str = "",
     ttl_s: float = 3600.0,
@@ -50,9 +59,13 @@ def mint(
         read: The paths that the holder may read, including live reads.
         append: The paths that the holder may append to and close.
         create: The paths that the holder may create.
+        delete: The paths that the holder may delete and trim.
+        list: The prefixes whose streams the holder may list.
         subscribe: The paths that the holder may watch with subscriptions, which also require ``read``.
-        allow: Further scopes in the auth file's syntax, with percent-encoded paths: ``delete:chats/42``,
-            ``list:chats/``, ``revoke``, ``delegate`` or ``admin``.
+        wake: The paths that the holder may name as the wake stream of a subscription.
+        all: The paths on which the holder may perform all seven operations.
+        allow: The scopes that have no path: ``admin``, ``proxy``, ``revoke`` and ``delegate``. A constant scope from
+            an auth file is also accepted if its path needs no percent-encoding. Never build one from a variable.
         subject: The principal's name. Limits apply per subject, or per token if there is no subject. Only a token
             with a subject can be revoked, with ``Client.revoke_tokens``.
         ttl_s: The token's lifetime, in seconds.
@@ -68,8 +81,19 @@ def mint(
         raise ValueError(f"the signing key must have at least {MIN_KEY_LENGTH} characters")
     if ttl_s <= 0:
         raise ValueError(f"the token lifetime must be positive, got {ttl_s:g} seconds")
-    granted = {"read": read, "append": append, "create": create, "subscribe": subscribe}
-    scopes = [*(scope for operation, paths in granted.items() for scope in _build_scopes(operation, paths)), *allow]
+    paths_by_operation = {
+        "read": read,
+        "append": append,
+        "create": create,
+        "delete": delete,
+        "list": list,
+        "subscribe": subscribe,
+        "wake": wake,
+        ALL: all,
+    }
+    for scope in allow:
+        _check_constant_scope(scope)
+    scopes = [*_build_scopes(paths_by_operation), *allow]
     if not scopes:
         raise ValueError("a token requires at least one scope")
     for scope in scopes:
@@ -103,10 +127,32 @@ def signing_key(auth_file: Path) -> str:
         raise ValueError(f"{auth_file} has no signing key: [signing] keys = [...]") from None
 
 
-def _build_scopes(operation: str, paths: Paths) -> list[str]:
-    path_list = [paths] if isinstance(paths, str) else paths
-    # An asterisk stays unencoded, so that ``chats/*`` is rejected instead of granting a stream with that very name.
-    return [f"{operation}:{quote(path, safe='/' + WILDCARD)}" for path in path_list]
+def _check_constant_scope(scope: str) -> None:
+    """Reject a scope that a node would decode or split, because it could then grant access to another path."""
+    if quote(scope, safe="/+:" + WILDCARD) != scope:
+        raise ValueError(
+            f"invalid scope {scope!r}: it has a special character; "
+            "pass the path, without percent-encoding, in the argument for its operation, such as read"
+        )
+
+
+def _build_scopes(paths_by_operation: Mapping[str, Paths]) -> list[str]:
+    """Return one scope for each path, which keeps the token short."""
+    operations_by_path: dict[str, list[str]] = {}
+    for operation, paths in paths_by_operation.items():
+        for path in [paths] if isinstance(paths, str) else paths:
+            operations_by_path.setdefault(path, []).append(operation)
+    scopes = []
+    for path, operations in operations_by_path.items():
+        names = ALL if ALL in operations else "+".join(operations)
+        scopes.append(f"{names}:{_encode_path(path)}")
+    return scopes
+
+
+def _encode_path(path: str) -> str:
+    if path.endswith("/" + WILDCARD):
+        raise ValueError(f"invalid path {path!r}: to match a prefix, end the path with a slash, such as chats/")
+    return WILDCARD if path == WILDCARD else quote(path)
 
 
 def _encode_segment(value: object) -> str:

@@ -14,19 +14,19 @@ from fastapi import Body, Cookie, Depends, FastAPI, HTTPException, Response
 from fastapi.staticfiles import StaticFiles
 from openai import AsyncOpenAI
 
-from durable_streams_client import Client, Stream, StreamNotFoundError, Tls, WorkItem, tokens
-from durable_streams_client.ai import UIMessageStreams, chat_completions_prompt, tenant_prefix, ui_message_chunks
+from durable_streams_client import Client, Stream, StreamNotFoundError, Tls, WorkItem, tenant_prefix, tokens
+from durable_streams_client.ai import UIMessageStreams, chat_completions_prompt, ui_message_chunks
 
 PASSWORDS = {"alice": "wonderland", "bob": "builder"}  # Replace these with your identity provider.
 MODEL = os.environ.get("OPENAI_MODEL", "gpt-5-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
-SCOPES = ["all:tenants/", "all:logins/", "all:deleted/", "all:wakes/", "revoke"]
+PREFIXES = ["tenants/", "logins/", "deleted/", "wakes/"]
 WAKE_STREAM = "wakes/agents"
 
 client = Client(
     os.environ["DURABLE_STREAMS_TARGET"],
-    token=lambda: tokens.mint(SIGNING_KEY, allow=SCOPES, subject="app"),
+    token=lambda: tokens.mint(SIGNING_KEY, all=PREFIXES, allow=["revoke"], subject="app"),
     tls=Tls(os.environ["DURABLE_STREAMS_CA"]) if "DURABLE_STREAMS_CA" in os.environ else None,
 )
 chats = UIMessageStreams(client, drain_timeout_s=2)
@@ -34,7 +34,7 @@ model = AsyncOpenAI()
 
 
 async def generate(user: str, messages: list[dict[str, Any]]) -> AsyncIterator[Any]:
-    if (await client.measure_prefix(f"deleted/{user}/")).streams:
+    if (await client.measure_prefix(f"deleted/{tenant_prefix(user)}")).streams:
         await delete_account(user)  # A request or a task was in flight during the deletion, and has stored a new chat.
         return
     call = model.chat.completions.create(model=MODEL, messages=chat_completions_prompt(messages), stream=True)
@@ -66,7 +66,7 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 
 def login_stream(session: Annotated[str, Cookie()] = "") -> Stream:
     """Return the stream that exists while a session is valid. Its path does not reveal the cookie."""
-    user = session.partition(":")[0] or "anonymous"
+    user = session.rpartition(":")[0] or "anonymous"
     return client.stream(f"logins/{tenant_prefix(user)}{hashlib.sha256(session.encode()).hexdigest()}")
 
 
@@ -88,7 +88,7 @@ async def log_in(user: Field, password: Field, response: Response) -> None:
         raise HTTPException(403, "The user name or the password is wrong.")
     session = f"{user}:{secrets.token_urlsafe()}"
     await login_stream(session).create(metadata={"user": user}, ttl_s=24 * 3600)
-    await client.delete_prefix(f"deleted/{user}/")  # There is no sign-up, so a login opens a new, empty account.
+    await client.delete_prefix(f"deleted/{tenant_prefix(user)}")  # A login opens a new, empty account.
     response.set_cookie("session", session, httponly=True, samesite="strict")
 
 
@@ -100,7 +100,8 @@ async def log_out(user: User, login: Annotated[Stream, Depends(login_stream)]) -
 
 @app.post("/api/delete-account")
 async def delete_account(user: User) -> None:
-    await client.stream(f"deleted/{user}/marker").create(ttl_s=24 * 3600)  # This comes first; see generate().
+    marker = client.stream(f"deleted/{tenant_prefix(user)}marker")
+    await marker.create(ttl_s=24 * 3600)  # This comes first; see generate().
     await client.delete_prefix(f"logins/{tenant_prefix(user)}")
     await client.revoke_tokens(f"user:{user}")
     await client.delete_prefix(tenant_prefix(user))  # This also ends the user's tasks and responses in flight.
@@ -110,7 +111,7 @@ async def delete_account(user: User) -> None:
 async def get_session(user: User, response: Response) -> dict[str, str]:
     """Return a short-lived token with which the dashboard reads the user's chats directly from the cluster."""
     prefix = f"{tenant_prefix(user)}chats/"
-    token = tokens.mint(SIGNING_KEY, allow=[f"read+list:{prefix}"], subject=f"user:{user}", ttl_s=READ_TOKEN_TTL_S)
+    token = tokens.mint(SIGNING_KEY, read=prefix, list=prefix, subject=f"user:{user}", ttl_s=READ_TOKEN_TTL_S)
     response.headers["Cache-Control"] = "no-store"
     return {"user": user, "model": MODEL, "url": os.environ["DURABLE_STREAMS_URL"], "prefix": prefix, "token": token}
 

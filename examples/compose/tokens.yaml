@@ -2,7 +2,7 @@
 #   export SIGNING_KEY=$(openssl rand -hex 32)
 #   docker compose -f examples/compose/compose.yaml -f examples/compose/tokens.yaml up
 # Mint a one-hour token with full access, and send it as "Authorization: Bearer ...":
-#   docker compose -p durable-streams exec gateway durable-streams token mint --auth-file /etc/streams/auth.toml --allow 'all:*' --ttl 1h
+#   docker compose -p durable-streams exec gateway durable-streams token mint --auth-file /etc/streams/auth.toml --all '*' --ttl 1h
 #
 # docs/operations/security.md describes the auth file. Traffic between nodes stays unauthenticated on the private
 # Compose network. Across machines, use peer certificates: see `durable-streams secure`.

@@ -263,7 +263,7 @@ async def test_logout_ends_session_tokens_and_live_reads(example: Example, tmp_p
 
 async def test_account_deletion_ends_everything(example: Example, example_dir: Path, tmp_path: Path) -> None:
     (auth_file,) = example_dir.parent.glob("*/data/examples-auth.toml")
-    token = tokens.mint(tokens.signing_key(auth_file), allow=["all:*"])
+    token = tokens.mint(tokens.signing_key(auth_file), all="*")
     async with (
         logged_in(example.url, "alice", tmp_path) as (_, alice),
         logged_in(example.url, "bob", tmp_path) as (_, bob),

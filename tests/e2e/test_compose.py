@@ -86,7 +86,7 @@ async def test_serves_requests_through_gateway(container: Container, tmp_path: P
 
 async def test_tokens_override_requires_authentication(container: Container, tmp_path: Path) -> None:
     services = {name: with_tokens(name, service) for name, service in SERVICES.items()}
-    await run_services(container, tmp_path, services, tokens.mint(SIGNING_KEY, allow=["all:*"], ttl_s=600))
+    await run_services(container, tmp_path, services, tokens.mint(SIGNING_KEY, all="*", ttl_s=600))
 
 
 async def run_services(container: Container, directory: Path, services: dict[str, Any], token: str = "") -> None:

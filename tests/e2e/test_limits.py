@@ -65,7 +65,7 @@ def test_idle_gateway_exports_the_limits_per_principal(deployment: Deployment) -
 
 
 def test_gateway_passes_on_the_name_of_a_subscription_limit(deployment: Deployment) -> None:
-    token = tokens.mint(SIGNING_KEY, subject="eve", allow=["all:eve/"], ttl_s=600)
+    token = tokens.mint(SIGNING_KEY, subject="eve", all="eve/", ttl_s=600)
     url = f"http://{LOOPBACK}:{deployment.gateway.ports['http']}/v1/stream/__ds/subscriptions"
     spec = {"type": "pull-wake", "pattern": "eve/jobs/*", "wake_stream": "eve/wakes"}
     with httpx.Client(headers={"authorization": f"Bearer {token}"}, timeout=30) as client:

@@ -99,12 +99,12 @@ def test_tab_receives_every_message_once_on_one_connection(tmp_path: Path) -> No
     def mint_page_token() -> str:
         # The server accepts a token for another 10 seconds.
         ttl_s = 1 if len(page_tokens) < EXPIRIES else 3600
-        page_tokens.append(tokens.mint(SIGNING_KEY, allow=["all:*"], ttl_s=ttl_s))
+        page_tokens.append(tokens.mint(SIGNING_KEY, all="*", ttl_s=ttl_s))
         return page_tokens[-1]
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(running_interactively(cluster))
-        headers = {"authorization": f"Bearer {tokens.mint(SIGNING_KEY, allow=['all:*'])}"}
+        headers = {"authorization": f"Bearer {tokens.mint(SIGNING_KEY, all='*')}"}
         http = stack.enter_context(httpx.Client(headers={**headers, "content-type": "application/json"}, timeout=30))
         http.base_url = httpx.URL(f"{cluster.url}/v1/stream/")
         pool = stack.enter_context(ThreadPoolExecutor(8))

@@ -70,7 +70,7 @@ class SecuritySetup:
         return keys
 
     def mint_token(self) -> str:
-        return tokens.mint(self.signing_keys[0], allow=["all:*"], ttl_s=60)
+        return tokens.mint(self.signing_keys[0], all="*", ttl_s=60)
 
     def mint_issuer_token(self) -> str:
         return self._sign(*self._issuer_key)
@@ -83,7 +83,7 @@ class SecuritySetup:
         before, new = self.signing_keys, secrets.token_hex(32)
         text = self.auth_file.read_text()
         self._write_auth_file(text.replace(json.dumps(before), json.dumps([*before, new])))
-        self._wait_until_accepted(tokens.mint(new, allow=["read:log"]))
+        self._wait_until_accepted(tokens.mint(new, read="log"))
         self._write_auth_file(text.replace(json.dumps(before), json.dumps([new, *before[:1]])))
 
     def _write_auth_file(self, text: str) -> None:
@@ -218,7 +218,7 @@ def test_cli_works_with_tls_and_token(deployment: Deployment) -> None:
     env = {
         "DURABLE_STREAMS_TARGET": ",".join(targets),
         "DURABLE_STREAMS_CA": str(setup.tls.ca),
-        "DURABLE_STREAMS_TOKEN": tokens.mint(setup.signing_keys[0], allow=["all:*", "admin"]),
+        "DURABLE_STREAMS_TOKEN": tokens.mint(setup.signing_keys[0], all="*", allow=["admin"]),
     }
 
     def run(*arguments: str) -> str:
@@ -233,7 +233,7 @@ def test_cli_works_with_tls_and_token(deployment: Deployment) -> None:
 
 def test_conformance_suite_passes_with_auth(tmp_path: Path) -> None:
     setup = SecuritySetup(tmp_path)
-    token = tokens.mint(setup.signing_keys[0], allow=["all:*"])
+    token = tokens.mint(setup.signing_keys[0], all="*")
     secured_server = running_server("--auth-file", str(setup.auth_file), **runner.SETTINGS)
     with secured_server as server, running_load_balancer([server.url], f"authorization: Bearer {token}") as proxy:
         outcome = runner.run(proxy.url)

@@ -233,13 +233,10 @@ def test_postgres_connector_reads_its_secrets_and_mints_a_token_for_its_streams_
     (container,) = pod["containers"]
     variables = {variable["name"]: variable.get("value") or variable["valueFrom"] for variable in container["env"]}
     assert variables["DURABLE_STREAMS_POSTGRES_DSN"] == {"secretKeyRef": {"name": "app-database", "key": "dsn"}}
-    assert re.findall(r"--allow ([^\s)]+)", container["args"][0]) == [
-        "create+read+append+delete:app/db",
-        "create+read+append+delete+list:app/db/",
-        "create+read+append+delete:shared/price%20list",
-        "create+read+append+delete+list:org/",
-        "create+read+append+delete+list:team/",
-    ]
+    paths = ["app/db", "app/db/", "shared/price list", "org/", "team/"]
+    for operation in ("create", "read", "append", "delete"):
+        assert re.findall(rf"--{operation}='([^']+)'", container["args"][0]) == paths
+    assert re.findall(r"--list='([^']+)'", container["args"][0]) == ["app/db/", "org/", "team/"]
     secrets = {volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume}
     assert secrets == {"streams-auth", "streams-tls", "app-database-ca"}
 

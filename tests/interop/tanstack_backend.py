@@ -18,8 +18,8 @@ from pydantic_ai import Agent, DeferredToolRequests, Tool
 from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, FunctionModel
 from pydantic_ai.ui.ag_ui import AGUIAdapter
 
-from durable_streams_client import Client, tokens
-from durable_streams_client.ai import ChatSessions, ReadProxy, ag_ui_events, ag_ui_run_input, tenant_prefix
+from durable_streams_client import Client, tenant_prefix, tokens
+from durable_streams_client.ai import ChatSessions, ReadProxy, ag_ui_events, ag_ui_run_input
 
 SLOW_TOKEN_COUNT = 8
 SLOW_INTERVAL_S = 2.5

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import durable_streams as official
 import pytest
@@ -27,7 +28,8 @@ def url(tmp_path: Path) -> Iterator[str]:
 
 
 def mint(operations: str) -> str:
-    return tokens.mint(KEY, allow=[f"{operations}:*"])
+    paths: dict[str, Any] = dict.fromkeys(operations.split("+"), "*")
+    return tokens.mint(KEY, **paths)
 
 
 def test_javascript_packages(url: str) -> None:

@@ -73,7 +73,7 @@ def install(release: Release) -> None:
 def _create_secrets(release: Release) -> None:
     heading, kubernetes = "Enable TLS and authentication", release.kubernetes
     release.run(heading, 0)
-    token = kubernetes.run("durable-streams token mint --auth-file keys/auth.toml --allow 'all:*'").strip()
+    token = kubernetes.run("durable-streams token mint --auth-file keys/auth.toml --all '*'").strip()
     kubernetes.env |= {"DURABLE_STREAMS_TOKEN": token, "DURABLE_STREAMS_CA": "keys/ca.crt"}
     release.set_documented_values(heading)
 

@@ -14,8 +14,7 @@ Requires the ``[ai]`` extra.
 from durable_streams_client.ai.ag_ui_input import ag_ui_run_input
 from durable_streams_client.ai.chats import ChatSummary
 from durable_streams_client.ai.httpx_transport import DurableTransport
-from durable_streams_client.ai.paths import tenant_prefix
-from durable_streams_client.ai.providers import ToolLoop, ag_ui_events, chat_completions_prompt, ui_message_chunks
+from durable_streams_client.ai.providers import ag_ui_events, chat_completions_prompt, ui_message_chunks
 from durable_streams_client.ai.read_proxy import ReadProxy
 from durable_streams_client.ai.tanstack import ChatSessions
 from durable_streams_client.ai.vercel import UIMessageStreams
@@ -25,11 +24,9 @@ __all__ = [
     "ChatSummary",
     "DurableTransport",
     "ReadProxy",
-    "ToolLoop",
     "UIMessageStreams",
     "ag_ui_events",
     "ag_ui_run_input",
     "chat_completions_prompt",
-    "tenant_prefix",
     "ui_message_chunks",
 ]

@@ -7,6 +7,7 @@ from uuid import uuid4
 
 from durable_streams_client.ai.chunks import Chunk
 from durable_streams_client.ai.providers.fields import get_object, get_objects, to_text
+from durable_streams_client.ai.providers.prompt import ATTACHMENT_TYPES, unsupported_part_error
 
 
 def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
@@ -19,6 +20,9 @@ def ag_ui_run_input(chat_id: str, body: Mapping[str, Any], messages: Iterable[Ma
 
     Returns:
         A JSON object with AG-UI's field names.
+
+    Raises:
+        UnsupportedPartError: An assistant's message has a file, which AG-UI cannot carry.
     """
     return {
         "threadId": chat_id,
@@ -54,5 +58,7 @@ def _convert_message(message: Chunk) -> Iterator[Chunk]:
                 yield {**fields, "toolCalls": [{"id": call_id, "type": "function", "function": function}]}
             case {"type": "tool-result", "toolCallId": call_id, "content": content}:
                 yield {**fields, "role": "tool", "toolCallId": call_id, "content": to_text(content)}
+            case {"type": part_type} if part_type in ATTACHMENT_TYPES:
+                raise unsupported_part_error(part, "AG-UI accepts no files in an assistant's message")
             case _:
                 pass

@@ -11,14 +11,13 @@ from typing import Any, ParamSpec, TypedDict
 from starlette.responses import PlainTextResponse, Response
 
 from durable_streams_client.ai.chunks import JSON_TYPE, encode_chunk, repair_surrogates
-from durable_streams_client.ai.paths import escape_segment, tenant_prefix, unescape_segment
 from durable_streams_client.ai.writer import (
-    DEFAULT_ERROR_TEXT,
     DRAIN_TIMEOUT_S,
     FLUSH_INTERVAL_S,
     LEASE_DURATION_S,
     NO_STORE,
     ResponseWriter,
+    format_default_error,
 )
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
@@ -31,6 +30,7 @@ from durable_streams_client.errors import (
     StreamNotFoundError,
     TooLargeError,
 )
+from durable_streams_client.paths import escape_segment, tenant_prefix, unescape_segment
 from durable_streams_client.streams.stream import Stream
 
 P = ParamSpec("P")
@@ -122,7 +122,7 @@ class ChatBackend(ResponseWriter, ABC):
         flush_interval_s: float = FLUSH_INTERVAL_S,
         drain_timeout_s: float = DRAIN_TIMEOUT_S,
         lease_duration_s: float = LEASE_DURATION_S,
-        format_error: Callable[[Exception], str] = lambda _: DEFAULT_ERROR_TEXT,
+        format_error: Callable[[Exception], str] = format_default_error,
     ) -> None:
         """Configure how chats are stored.
 
@@ -137,7 +137,7 @@ class ChatBackend(ResponseWriter, ABC):
                 still running are then stopped.
             lease_duration_s: How long after the death of this process its responses end with an error, in seconds.
             format_error: A function that converts an exception to the error text for readers. The default returns a
-                generic message, because exceptions can contain secrets.
+                generic message, because exceptions can contain secrets, except for an ``UnsupportedPartError``.
         """
         super().__init__(flush_interval_s, drain_timeout_s, lease_duration_s, format_error)
         self._client = client

@@ -1,6 +1,5 @@
 """Batching and merging of the deltas of a model response."""
 
-from copy import deepcopy
 from dataclasses import dataclass
 
 from durable_streams_client._internal.encoding import SerializedJson, dump_json
@@ -29,8 +28,8 @@ MAX_MERGED_BYTES = 4096
 class _Delta:
     """A delta that has been passed to the producer."""
 
-    fields: Chunk
-    """The fields that another delta must have to be merged with this one."""
+    merge_key: Chunk
+    """The result of ``_get_merge_key``, which another delta must share to be merged with this one."""
     record: bytes
     """The serialized chunk, whose last field is the text."""
     ack: Acknowledgement
@@ -40,7 +39,7 @@ class ChunkWriter:
     """A writer that lets the deltas of a response linger in its producer, and sends all other chunks at once.
 
     The first delta of a part is also sent at once, because the user is waiting for it. A later delta is merged into
-    the previous one if that has not been sent, and if the two differ only in their text and their timestamp.
+    the previous one if that has not been sent, and if the two differ only in their text and AG-UI's timestamp.
     """
 
     def __init__(self, producer: Producer) -> None:
@@ -67,22 +66,44 @@ class ChunkWriter:
             self._started_parts.clear()
 
     async def _write_delta(self, chunk: Chunk, text_field: str, text: str) -> None:
-        fields, previous = {**chunk, text_field: None, "timestamp": None}, self._previous
-        if previous is not None and previous.fields == fields and len(previous.record) < MAX_MERGED_BYTES:
+        merge_key = _get_merge_key(chunk, text_field)
+        previous = self._previous
+        if previous is not None and previous.merge_key == merge_key and len(previous.record) < MAX_MERGED_BYTES:
             # Serializing the whole chunk again for each token would take an eighth of a backend's CPU time.
             merged = SerializedJson(previous.record[: -len(b'"}')] + dump_json(text)[len(b'"') :] + b"}")
             if self._producer.replace_last(previous.ack, merged):
                 previous.record = merged
                 return
-        part = chunk["type"], str(chunk.get("toolCallId") or chunk.get("messageId") or chunk.get("id"))
-        # The source may change nested values, such as its metadata, before it yields the next delta.
-        fields = {name: deepcopy(value) if isinstance(value, dict | list) else value for name, value in fields.items()}
+        part = chunk["type"], _get_part_id(chunk)
         text_last = dict(chunk)
         text_last[text_field] = text_last.pop(text_field)
         record = encode_chunk(text_last)
         ack = await self._producer.append(record)
-        self._previous = _Delta(fields, record, ack) if text or part in self._started_parts else None
+        self._previous = _Delta(merge_key, record, ack) if text or part in self._started_parts else None
         if part not in self._started_parts:
             self._producer.end_linger()
             if text:
                 self._started_parts.add(part)
+
+
+def _get_merge_key(delta: Chunk, text_field: str) -> Chunk:
+    """Return the fields that must be equal for two deltas to be merged.
+
+    Values other than strings are serialized, because Python considers 0 equal to False, and because the source may
+    change a nested value before it yields the next delta.
+    """
+    key = {name: value if isinstance(value, str) else dump_json(value) for name, value in delta.items()}
+    del key[text_field]
+    if _is_ag_ui_event(delta):
+        key.pop("timestamp", None)
+    return key
+
+
+def _get_part_id(delta: Chunk) -> str:
+    if delta["type"].startswith(("tool-", "TOOL_")):
+        return str(delta.get("toolCallId"))
+    return str(delta.get("messageId" if _is_ag_ui_event(delta) else "id"))
+
+
+def _is_ag_ui_event(chunk: Chunk) -> bool:
+    return str(chunk["type"]).isupper()

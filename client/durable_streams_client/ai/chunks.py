@@ -16,6 +16,32 @@ Chunk = Mapping[str, Any]
 ResponseSource = AsyncIterable[Any] | Awaitable[AsyncIterable[Any]]
 JSON_TYPE = "application/json"
 
+_PAYLOAD_FIELDS = {
+    # UI message chunks
+    "tool-input-available": "input",
+    "tool-input-error": "input",
+    "tool-output-available": "output",
+    "message-metadata": "messageMetadata",
+    # AG-UI events
+    "CUSTOM": "value",
+    "RAW": "event",
+    "STATE_SNAPSHOT": "snapshot",
+}
+"""The required field that holds any JSON value of the application, including null, for each type of chunk."""
+_OPTIONAL_FIELDS = frozenset(
+    (
+        # UI message chunks
+        *("id", "messageId", "providerMetadata", "providerExecuted", "toolMetadata", "dynamic", "preliminary"),
+        *("title", "filename", "transient", "finishReason", "reason"),
+        # AG-UI events
+        *("timestamp", "metadata", "rawEvent", "parentMessageId", "parentRunId", "subagentRunId", "name", "role"),
+        *("toolCallId", "toolCallName", "delta", "input", "outcome", "usage", "code", "replace"),
+    )
+)
+"""The fields that the protocols allow to be absent, but not to be null."""
+_NESTED_MODEL_FIELDS = {"messages", "outcome"}
+"""The fields of AG-UI events that hold the protocol's own models, whose optional fields must not be null either."""
+
 
 @asynccontextmanager
 async def open_source(source: ResponseSource) -> AsyncIterator[AsyncIterable[Any]]:
@@ -33,9 +59,10 @@ async def iter_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
     """Normalize the items of a response source to one mapping per chunk, and close the source.
 
     Args:
-        source: An async iterable of mappings, pydantic models, or server-sent events. Models are serialized by alias,
-            without fields that are None. Server-sent events are ``str`` or ``bytes`` and may be split at any position;
-            events whose data is not a JSON object, such as ``[DONE]``, are skipped.
+        source: An async iterable of mappings, pydantic models, or server-sent events. Models are serialized by alias.
+            Server-sent events are ``str`` or ``bytes`` and may be split at any position; events whose data is not a
+            JSON object, such as ``[DONE]``, are skipped. Optional fields of the protocol are omitted if they are None.
+            The application's data, such as a tool's output, keeps its nulls.
 
     Raises:
         TypeError: The source yielded an item of another type.
@@ -44,16 +71,40 @@ async def iter_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
     async with open_source(source) as items:
         async for item in items:
             if isinstance(item, Mapping):
-                yield item
+                yield _normalize_nulls(item)
             elif isinstance(item, str | bytes):
                 for chunk in parser.feed(item):
-                    yield chunk
+                    yield _normalize_nulls(chunk)
             elif hasattr(item, "model_dump"):
-                yield item.model_dump(mode="json", by_alias=True, exclude_none=True)
+                yield _normalize_nulls(_dump_model(item))
             else:
                 raise TypeError(f"a chunk must be a mapping, a pydantic model or SSE text, not {type(item).__name__}")
     for chunk in parser.feed(SseParser.END_OF_EVENT):
-        yield chunk
+        yield _normalize_nulls(chunk)
+
+
+def _dump_model(model: Any) -> Chunk:
+    """Serialize a pydantic model without its declared fields that are None."""
+    # `exclude_none` would also remove fields from the application's models, such as a tool's output.
+    chunk = model.model_dump(mode="json", by_alias=True)
+    if not _NESTED_MODEL_FIELDS.isdisjoint(chunk):
+        chunk |= model.model_dump(mode="json", by_alias=True, exclude_none=True, include=_NESTED_MODEL_FIELDS)
+    extra_fields = getattr(model, "model_extra", None) or {}
+    return {name: value for name, value in chunk.items() if value is not None or name in extra_fields}
+
+
+def _normalize_nulls(chunk: Chunk) -> Chunk:
+    """Omit the optional fields that are null, and set a missing payload to null. Pages reject both.
+
+    A payload is missing if it was None and its chunk was serialized without nulls, as in pydantic-ai's SSE text.
+    """
+    normalized = {name: value for name, value in chunk.items() if value is not None or name not in _OPTIONAL_FIELDS}
+    chunk_type = str(chunk.get("type"))
+    if chunk_type.startswith("data-"):
+        normalized.setdefault("data", None)
+    elif chunk_type in _PAYLOAD_FIELDS:
+        normalized.setdefault(_PAYLOAD_FIELDS[chunk_type], None)
+    return normalized
 
 
 def encode_chunk(chunk: Chunk) -> bytes:

@@ -24,6 +24,7 @@ from durable_streams_client.errors import (
     SequenceGapError,
     StreamClosedError,
     StreamNotFoundError,
+    UnsupportedPartError,
 )
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.types import Offset
@@ -41,6 +42,11 @@ NO_STORE = {"Cache-Control": "no-store"}
 
 OpenSource = Callable[[], AsyncIterable[Any]]
 """A function that returns the chunks of a response. If it raises an exception, the response fails."""
+
+
+def format_default_error(error: Exception) -> str:
+    """Return the error text for readers. It is generic unless the user has to change a message."""
+    return str(error) if isinstance(error, UnsupportedPartError) else DEFAULT_ERROR_TEXT
 
 
 class ResponseSink(Protocol):

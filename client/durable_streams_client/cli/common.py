@@ -131,7 +131,7 @@ def _operator_token(auth_file: str | None) -> Callable[[], str] | None:
         raise ValueError(f"environment {AUTH_FILE_ENV}: {auth_file}: {error.strerror}") from None
     except ValueError:
         return None  # The file has no signing key: this cluster uses an external token issuer.
-    return lambda: tokens.mint(key, allow=["all:*", "admin", "proxy"], subject=OPERATOR_SUBJECT)
+    return lambda: tokens.mint(key, all="*", allow=["admin", "proxy"], subject=OPERATOR_SUBJECT)
 
 
 # --- Running a command

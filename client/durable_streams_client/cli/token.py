@@ -9,21 +9,32 @@ from durable_streams_client import tokens
 from durable_streams_client.cli import argtypes, common
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client
+from durable_streams_proto.scopes import PATHLESS_SCOPES
 
 DEFAULT_FILE = "auth.toml"
 
 _EPILOG = """\
 examples:
   durable-streams token mint --read chats/42 --ttl 1h          # for a browser that shows this chat
-  durable-streams token mint --allow all:* --allow admin --ttl 1d
+  durable-streams token mint --all '*' --allow admin --ttl 1d
   export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --append logs/ --ttl 12h)
 
 The signing key is in the cluster's auth file, which durable-streams secure creates. A path that ends with / matches
-every stream below it, and * alone matches all streams. A SCOPE is admin, proxy, revoke or OPERATION:PATH. The
-operations are create, append, read, delete, list, subscribe, wake and all; join them with +, as in read+append:chats/.
+every stream below it, and * alone matches all streams. Paths are not percent-encoded. Repeat an option
+to give several paths.
 
 exit codes: 0 success, 2 usage error or no signing key
 """
+_PATH_OPTIONS = {
+    "--read": "allow reading PATH",
+    "--append": "allow appending to PATH",
+    "--create": "allow creating PATH",
+    "--delete": "allow deleting and trimming PATH",
+    "--list": "allow listing the streams under PATH",
+    "--subscribe": "allow subscribing to PATH",
+    "--wake": "allow using PATH as the wake stream of a subscription",
+    "--all": "allow all operations on PATH",
+}
 _MINT = "Print a signed token. Its bearer has the given access until it expires. No node is contacted."
 _REVOKE = "Revoke all tokens that have been minted for a subject so far. Requires the revoke or admin scope."
 
@@ -37,11 +48,10 @@ def _configure(parser: CommandParser) -> None:
     parser.define(None, "Create and revoke access tokens.", _EPILOG)
     mint = parser.add_command("mint", "print a signed token")
     mint.define(_run, _MINT, _EPILOG)
-    verbs = {"read": "reading", "append": "appending to", "create": "creating", "subscribe": "subscribing to"}
-    for name, verb in verbs.items():
-        mint.add_argument(f"--{name}", metavar="PATH", action="append", default=[], help=f"allow {verb} PATH")
+    for option, help_text in _PATH_OPTIONS.items():
+        mint.add_argument(option, metavar="PATH", action="append", default=[], help=help_text)
     mint.add_argument(
-        "--allow", metavar="SCOPE", action="append", default=[], help="another scope, such as delete:chats/42"
+        "--allow", metavar="SCOPE", action="append", default=[], help=f"add a scope: {', '.join(PATHLESS_SCOPES)}"
     )
     mint.add_argument("--subject", metavar="NAME", default="", help="the token's subject; limits apply per subject")
     mint.add_argument("--ttl", metavar="TIME", type=argtypes.seconds, default=3600.0, help="lifetime (default 1h)")
@@ -83,7 +93,11 @@ def _mint(path: Path, options: argparse.Namespace) -> str:
         read=options.read,
         append=options.append,
         create=options.create,
+        delete=options.delete,
+        list=options.list,
         subscribe=options.subscribe,
+        wake=options.wake,
+        all=options.all,
         allow=options.allow,
         subject=options.subject,
         ttl_s=options.ttl,

@@ -145,7 +145,7 @@ class GatewayTokenProvider:
         """Return the current token. If the auth file no longer has a signing key, return the last token."""
         key, now_ms = self._security.signing_key, self._clock.monotonic_ms()
         if key is not None and (key != self._key or now_ms - self._issued_at_ms > TOKEN_TTL_S * 1000 / 2):
-            self._token = tokens.mint(key, allow=["all:*", "all:__ds/", "admin"], subject="gateway", ttl_s=TOKEN_TTL_S)
+            self._token = tokens.mint(key, all=["*", "__ds/"], allow=["admin"], subject="gateway", ttl_s=TOKEN_TTL_S)
             self._key, self._issued_at_ms = key, now_ms
         return self._token
 

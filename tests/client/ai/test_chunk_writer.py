@@ -91,8 +91,30 @@ async def test_merges_only_deltas_with_equal_fields() -> None:
     response = Response()
     await response.write(delta("a"), delta("a", id="other"))
     different = [delta("b"), delta("c", id="other"), delta("d"), delta("e", providerMetadata={"signature": "s"})]
-    await response.write(*different, delta("f", timestamp=1), delta("g", timestamp=2))
-    assert await response.tick() == [*different, delta("fg", timestamp=1)]
+    await response.write(*different)
+    assert await response.tick() == different
+
+
+async def test_ignores_timestamp_only_in_ag_ui_events() -> None:
+    response = Response()
+    event = {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": "a"}
+    deltas = [delta("b", timestamp=1), delta("c", timestamp=2)]
+    await response.write(delta("a"), event)
+    await response.write(*deltas, {**event, "timestamp": 1}, {**event, "timestamp": 2})
+    assert await response.tick() == [*deltas, {**event, "delta": "aa", "timestamp": 1}]
+
+
+async def test_does_not_merge_deltas_whose_metadata_is_equal_only_in_python() -> None:
+    response = Response()
+    deltas = [delta("b", providerMetadata={"app": {"value": value}}) for value in (0, False, None, "", 1, True)]
+    await response.write(delta("a"), *deltas)
+    assert await response.tick() == deltas
+
+
+async def test_application_field_does_not_identify_part() -> None:
+    response = Response()
+    deltas = [delta("a", messageId="m"), delta("b", id="other", messageId="m")]
+    assert await response.write(*deltas) == deltas
 
 
 async def test_merged_delta_stops_growing() -> None:

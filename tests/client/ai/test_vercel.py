@@ -12,8 +12,16 @@ from urllib.parse import unquote
 
 import pytest
 
-from durable_streams_client import Client, ModelError, OutcomeUnknownError, QuotaExceededError, Stream, tokens
-from durable_streams_client.ai import UIMessageStreams, tenant_prefix, ui_log, vercel
+from durable_streams_client import (
+    Client,
+    ModelError,
+    OutcomeUnknownError,
+    QuotaExceededError,
+    Stream,
+    tenant_prefix,
+    tokens,
+)
+from durable_streams_client.ai import UIMessageStreams, ui_log, vercel
 from durable_streams_client.ai.chunks import SseParser
 from tests.client.ai.apps import FakeResponse, chat_client, read_until_closed
 from tests.support.server_process import LOOPBACK, Server, running_server

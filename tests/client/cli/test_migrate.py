@@ -73,7 +73,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 def migration(request: pytest.FixtureRequest, reference: Server, node: Server) -> Iterator[Migration]:
     address = node.url if request.param == "http" else f"{LOOPBACK}:{node.ports['grpc']}"
     token = tokens.mint(KEY, read="*", create="*", append="*")
-    with Client(reference.url) as source, Client(address, token=tokens.mint(KEY, allow=["all:*"])) as target:
+    with Client(reference.url) as source, Client(address, token=tokens.mint(KEY, all="*")) as target:
         yield Migration(source, target, ["migrate", reference.stream(""), "--target", address, "--token", token])
 
 

@@ -184,8 +184,8 @@ async def test_reports_denied_stream_and_continues(transport: str, tmp_path: Pat
     auth_file.write_text(f'[signing]\nkeys = ["{SIGNING_KEY}"]\n')
     async with (
         EmbeddedNode(None, grpc="127.0.0.1:0", auth_file=str(auth_file)) as node,
-        node.client(token=tokens.mint(SIGNING_KEY, allow=["all:*"])) as writer,
-        connect(node, transport, tokens.mint(SIGNING_KEY, allow=["list:runs/", "read:runs/mine"])) as client,
+        node.client(token=tokens.mint(SIGNING_KEY, all="*")) as writer,
+        connect(node, transport, tokens.mint(SIGNING_KEY, list="runs/", read="runs/mine")) as client,
         aclosing(client.follow_prefix("runs/")) as events,
     ):
         await take(events, 1)

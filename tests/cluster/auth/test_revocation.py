@@ -116,7 +116,7 @@ async def test_fork_and_writer_lease_outlast_revocation() -> None:
 async def test_ends_idle_call_when_its_token_expires(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Principal, "remaining_ms", lambda *_: 1)
     async with grpc_node(authenticator=make_authenticator(SystemClock())) as node:
-        token = tokens.mint(SIGNING_KEY, allow=["all:*"])
+        token = tokens.mint(SIGNING_KEY, all="*")
         call = getattr(node.stub, method)(metadata=(("authorization", f"Bearer {token}"),), timeout=30)
         if method == "Write":
             assert (await call.read()).draining
@@ -161,7 +161,7 @@ async def test_fails_streaming_call_that_is_blocked(method: MethodDescriptor, mo
     ):
         for handler in ("follow", "write", "link", "watch_prefix", "watch_topology"):
             monkeypatch.setattr(node.handlers, handler, block)
-        token = tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/", "admin"])
+        token = tokens.mint(SIGNING_KEY, all=["*", "__ds/"], allow=["admin"])
         call: Any = channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")(
             b"", metadata=(("authorization", f"Bearer {token}"), (SHARD_KEY, "0")), timeout=30
         )

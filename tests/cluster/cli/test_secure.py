@@ -61,7 +61,7 @@ async def test_secured_node_requires_token_over_tls(tmp_path: Path, capsys: pyte
     flags = dict.fromkeys(("http", "grpc", "peer", "ops"), "127.0.0.1:0")
     config = Config.load({"in-memory": "true", **flags}, {}, (folder / "node.toml").read_text())
     capsys.readouterr()
-    assert main.main(["token", "mint", "--auth-file", str(folder / "auth.toml"), "--allow", "all:*"]) == 0
+    assert main.main(["token", "mint", "--auth-file", str(folder / "auth.toml"), "--all", "*"]) == 0
     token, tls = capsys.readouterr().out.strip(), Tls(str(folder / "ca.crt"))
     stopping, ready = asyncio.Event(), asyncio.get_running_loop().create_future()
     running = asyncio.create_task(run_node(config, stopping, ready.set_result))

@@ -111,7 +111,7 @@ async def test_client_refreshes_token_before_expiry() -> None:
     minted: list[str] = []
 
     def fresh() -> str:
-        minted.append(tokens.mint(SIGNING_KEY, allow=["all:*"], ttl_s=0.5))
+        minted.append(tokens.mint(SIGNING_KEY, all="*", ttl_s=0.5))
         return minted[-1]
 
     async with grpc_node(authenticator=make_authenticator()) as node, Client(node.target, token=fresh) as client:
@@ -134,7 +134,7 @@ async def test_client_refreshes_token_before_expiry() -> None:
 async def test_client_raises_on_untrusted_token_or_missing_scope() -> None:
     authenticator = make_authenticator()
     async with grpc_node(authenticator=authenticator) as node:
-        async with Client(node.target, token=tokens.mint(SIGNING_KEY, allow=["all:*"])) as client:
+        async with Client(node.target, token=tokens.mint(SIGNING_KEY, all="*")) as client:
             stream = client.stream("s", content_type="text/plain")
             await stream.create()
             await stream.append(b"x")
@@ -155,7 +155,7 @@ async def test_client_survives_signing_key_rotation() -> None:
     signing_keys = [SIGNING_KEY]
 
     def current() -> str:
-        return tokens.mint(signing_keys[0], allow=["all:*"])
+        return tokens.mint(signing_keys[0], all="*")
 
     async with grpc_node(authenticator=authenticator) as node, Client(node.target, token=current) as client:
         stream = client.stream("s", content_type="text/plain")
@@ -171,7 +171,7 @@ async def test_repeated_policy_reloads_lose_no_appends() -> None:
     authenticator = make_authenticator()
     async with (
         grpc_node(authenticator=authenticator) as node,
-        Client(node.target, token=tokens.mint(SIGNING_KEY, allow=["all:*"])) as client,
+        Client(node.target, token=tokens.mint(SIGNING_KEY, all="*")) as client,
     ):
         stream = client.stream("s", content_type="text/plain")
         await stream.create()
@@ -198,12 +198,12 @@ async def test_admin_rpcs_require_admin_scope(tmp_path: Path) -> None:
     tls = Tls(str(office.ca))
     async with grpc_node(authenticator=make_authenticator(), certificates=TlsReloader(office.files("node"))) as node:
         with pytest.raises(AdminError, match="lacks the required scope: admin"):
-            await Admin([node.target], 5, tokens.mint(SIGNING_KEY, allow=["all:*"]), tls).status()
+            await Admin([node.target], 5, tokens.mint(SIGNING_KEY, all="*"), tls).status()
         with pytest.raises(AdminError, match="no token was sent; required scope: admin"):
             await Admin([node.target], 5, None, tls).status()
         with pytest.raises(AdminError, match="has not joined a cluster yet"):
             await Admin([node.target], 5, tokens.mint(SIGNING_KEY, allow=["admin"]), tls).status()
-        async with Client(node.target, token=tokens.mint(SIGNING_KEY, allow=["all:*"]), tls=tls) as client:
+        async with Client(node.target, token=tokens.mint(SIGNING_KEY, all="*"), tls=tls) as client:
             await client.stream("s", content_type="text/plain").create()
 
 

@@ -43,7 +43,7 @@ async def secured(**overrides: Any) -> AsyncIterator[GrpcNode]:
 
 
 async def authenticated_head(stub: Any, subject: str = "user") -> None:
-    token = tokens.mint(SIGNING_KEY, allow=["read:a"], subject=subject)
+    token = tokens.mint(SIGNING_KEY, read="a", subject=subject)
     await stub.Head(pb.HeadRequest(path="a"), metadata=(("authorization", f"Bearer {token}"),))
 
 
@@ -120,7 +120,7 @@ async def test_rejects_small_read_of_principal_that_fills_the_budget() -> None:
         request = pb.ReadRequest(path="a", offset="now")
         with pytest.raises(grpc.aio.AioRpcError, match="buffered for this principal"):
             await node.stub.Read(request, metadata=token_metadata("read:a"))
-        token = tokens.mint(SIGNING_KEY, allow=["read:a"], subject="other")
+        token = tokens.mint(SIGNING_KEY, read="a", subject="other")
         await node.stub.Read(request, metadata=(("authorization", f"Bearer {token}"),))
 
 

@@ -63,7 +63,7 @@ def deployment(tmp_path: Path, bucket: str, proxy: FaultyProxy) -> Iterator[Depl
     try:
         asyncio.run(cluster.start())
         with running(GatewayServer(tmp_path / "gateway", targets, ["--auth-file", str(auth_file)])) as gateway:
-            yield Deployment(cluster, gateway, tokens.mint(KEY, allow=["all:*"]))
+            yield Deployment(cluster, gateway, tokens.mint(KEY, all="*"))
         assert all(node.running for node in cluster.nodes)
     finally:
         cluster.kill_all()

@@ -20,7 +20,7 @@ if TYPE_CHECKING:  # Only the nightly tier installs Playwright, but every tier c
 HOSTILE = """"'><img src=x onerror=window.pwned=1><svg onload=window.pwned=1><script>window.pwned=1</script>"""
 """Markup that sets ``window.pwned`` if it is ever parsed. It is also a valid stream path."""
 SIGNING_KEY = "console-tests-" * 3
-ALL_SCOPES = ("all:*", "admin")
+ALL_PERMISSIONS: dict[str, Any] = {"all": "*", "allow": ["admin"]}
 SCREENSHOTS = ROOT / ".cache" / "screenshots"
 THEMES = ("light", "dark")
 TIMEOUT_S = 30
@@ -58,9 +58,9 @@ class Deployment:
         headers = {"authorization": f"Bearer {self.token()}"} if has_auth else {}
         self.http = httpx.Client(base_url=self.url, headers=headers, timeout=TIMEOUT_S, trust_env=False)
 
-    def token(self, *scopes: str, ttl_s: int = 3600) -> str:
-        """Mint a token with these scopes, or by default with all permissions."""
-        return tokens.mint(SIGNING_KEY, allow=scopes or ALL_SCOPES, ttl_s=ttl_s)
+    def token(self, **arguments: Any) -> str:
+        """Mint a token with these arguments of ``tokens.mint``, or by default with all permissions."""
+        return tokens.mint(SIGNING_KEY, **(arguments or ALL_PERMISSIONS))
 
     def leader(self) -> str:
         """Wait for a leader and return its name."""

@@ -210,6 +210,6 @@ def test_single_node_offers_no_transfer(console: Console, empty_deployment: Depl
 
 
 def test_denies_token_without_admin_scope(console: Console, secured_deployment: Deployment) -> None:
-    page = console.open(secured_deployment, "#/cluster", token=secured_deployment.token("all:*"))
+    page = console.open(secured_deployment, "#/cluster", token=secured_deployment.token(all="*"))
     expect(page.get_by_role("alert")).to_contain_text("Permission denied")
     expect(page.get_by_role("table")).to_have_count(0)

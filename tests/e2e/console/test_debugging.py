@@ -47,7 +47,7 @@ def test_shows_and_finds_times_and_offsets_through_gateway_to_shards(console: Co
         for path in (cluster.path_on(0), cluster.path_on(1)):
             stream = Stream(http, path)
             stream.append_json([0, 1])
-            viewer = Viewer(console.open(deployment, stream.route, token=deployment.token(f"read:{path}")))
+            viewer = Viewer(console.open(deployment, stream.route, token=deployment.token(read=path)))
             stream.append_json(range(2, 400))
             first, second = http.get(stream.url, params={"view": "appends"}).raise_for_status().json()
             expect(viewer.rows.last).to_have_text("399")

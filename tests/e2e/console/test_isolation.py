@@ -33,7 +33,7 @@ def test_document_stream_runs_nothing_and_has_no_access_to_token(
     console: Console, secured_deployment: Deployment, prefix: str
 ) -> None:
     page = console.open(secured_deployment)
-    reader = secured_deployment.token(f"read:{prefix}")
+    reader = secured_deployment.token(read=prefix)
     for number, (content_type, content) in enumerate(DOCUMENTS.items()):
         url = create(secured_deployment, f"{prefix}{number}", content_type, content)
         page.goto(f"{url}?access_token={reader}")  # The same tab, whose session storage holds the token.

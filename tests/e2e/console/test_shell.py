@@ -88,7 +88,7 @@ def test_sign_in_keeps_deep_link_and_token_stays_out_of_urls(console: Console, s
 
 
 def test_navigation_shows_only_what_token_allows(console: Console, secured_deployment: Deployment) -> None:
-    page = console.open(secured_deployment, "#/cluster", token=secured_deployment.token("read+list:chats/"))
+    page = console.open(secured_deployment, "#/cluster", token=secured_deployment.token(read="chats/", list="chats/"))
     expect(page.get_by_role("navigation", name="Main").get_by_role("link")).to_have_text(["Streams"])
     expect(page.get_by_role("alert")).to_contain_text("Permission denied")
     console.check_accessibility()

@@ -160,7 +160,7 @@ def test_copied_snippets_run_with_hostile_names(
 ) -> None:
     path = prefix + HOSTILE_NAME
     create_stream(deployment, path, Content_Type=content_type)
-    token = deployment.token(f"all:{prefix}") if deployment.has_auth else None
+    token = deployment.token(all=prefix) if deployment.has_auth else None
     page = console.open(deployment, stream_link(path), token=token)
     dialog = open_dialog(page, "Copy as code")
 
@@ -184,13 +184,13 @@ def test_copied_snippets_run_with_hostile_names(
 
 
 @pytest.mark.parametrize(
-    ("operations", "shown", "hidden"), [("read", "secret", "Size"), ("list", "Messages are hidden", "secret")]
+    ("operation", "shown", "hidden"), [("read", "secret", "Size"), ("list", "Messages are hidden", "secret")]
 )
 def test_read_only_token_gets_no_write_actions(
-    console: Console, secured_deployment: Deployment, prefix: str, operations: str, shown: str, hidden: str
+    console: Console, secured_deployment: Deployment, prefix: str, operation: str, shown: str, hidden: str
 ) -> None:
     create_stream(secured_deployment, f"{prefix}a", '"secret"', metadata={"title": "Notes"})
-    token = secured_deployment.token(f"{operations}:{prefix}")
+    token = secured_deployment.token(**{operation: prefix})
     page = console.open(secured_deployment, stream_link(f"{prefix}a"), token=token)
     expect(page.get_by_text(shown)).to_be_visible()
     expect(page.get_by_label("Stream details")).to_contain_text("Notes")
@@ -204,7 +204,7 @@ def test_prefix_token_sees_nothing_outside_its_prefix(
 ) -> None:
     create_stream(secured_deployment, f"{prefix}bob/plan")
     create_stream(secured_deployment, f"{prefix}ann/copy", Stream_Forked_From=stream_url(f"{prefix}bob/plan"))
-    token = secured_deployment.token(f"all:{prefix}ann/")
+    token = secured_deployment.token(all=f"{prefix}ann/")
     page = console.open(secured_deployment, stream_link(f"{prefix}ann/copy"), token=token)
     expect(page.get_by_text("A stream that your token cannot list")).to_be_visible()
     page.evaluate("(link) => (location.hash = link)", stream_link(f"{prefix}bob/plan"))

@@ -166,7 +166,9 @@ def test_empty_server_shows_code_that_creates_first_stream(
 def test_prefix_token_starts_at_its_prefix(console: Console, secured_deployment: Deployment, prefix: str) -> None:
     create_stream(secured_deployment, f"{prefix}ann/notes")
     create_stream(secured_deployment, f"{prefix}bob/notes")
-    page = console.open(secured_deployment, "#/streams", token=secured_deployment.token(f"read+list:{prefix}ann/"))
+    page = console.open(
+        secured_deployment, "#/streams", token=secured_deployment.token(read=f"{prefix}ann/", list=f"{prefix}ann/")
+    )
     expect(listed_paths(page)).to_have_text([f"{prefix}ann/notes"])
     expect(page.get_by_role("button", name="New stream")).to_have_count(0)
 
@@ -182,7 +184,7 @@ def test_token_without_list_scope_opens_stream_by_path(
     console: Console, secured_deployment: Deployment, prefix: str
 ) -> None:
     create_stream(secured_deployment, f"{prefix}notes", '"first note"')
-    page = console.open(secured_deployment, "#/streams", token=secured_deployment.token(f"read:{prefix}"))
+    page = console.open(secured_deployment, "#/streams", token=secured_deployment.token(read=prefix))
     expect(page.get_by_text("Limited access")).to_be_visible()
     page.get_by_label("Path prefix").fill(f"{prefix}notes")
     page.keyboard.press("Enter")

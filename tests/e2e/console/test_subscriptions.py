@@ -135,10 +135,10 @@ def test_shows_only_what_the_token_allows(console: Console, secured_deployment: 
     for team in ("ours", "theirs"):
         subscribe(secured_deployment, prefix + team, f"{prefix}{team}/")
 
-    page = console.open(secured_deployment, "#/subscriptions", token=secured_deployment.token(f"all:{prefix}ours/"))
+    page = console.open(secured_deployment, "#/subscriptions", token=secured_deployment.token(all=f"{prefix}ours/"))
     expect(page.locator("tbody .row-link")).to_have_text([f"{prefix}ours"])
 
-    page = console.open(secured_deployment, "#/subscriptions", token=secured_deployment.token("read:*"))
+    page = console.open(secured_deployment, "#/subscriptions", token=secured_deployment.token(read="*"))
     expect(page.get_by_role("alert")).to_contain_text("Permission denied")
 
 

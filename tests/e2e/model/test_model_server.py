@@ -13,8 +13,8 @@ import httpx2
 import pytest
 
 from durable_streams_client import Client
-from durable_streams_client.ai import ChatSessions, DurableTransport, ToolLoop, UIMessageStreams
-from tests.support.chats import Helper, read_prompt, send, stop
+from durable_streams_client.ai import ChatSessions, DurableTransport, UIMessageStreams
+from tests.support.chats import TENANT, Helper, read_prompt, send, stop
 from tests.support.gateway_process import GatewayServer
 from tests.support.server_process import LOOPBACK, Process, Server, free_ports, running, running_server, wait_until
 
@@ -127,28 +127,22 @@ async def test_stores_same_answers_as_direct_calls(model: ModelServer, node: Ser
 
 
 @each_helper
-async def test_runs_server_tool(model: ModelServer, node: Server, helper: type[Helper]) -> None:
-    async def capital(country: str) -> str:
-        return {"France": "Paris"}[country]
-
+async def test_stores_tool_call(model: ModelServer, node: Server, helper: type[Helper]) -> None:
     schema = {"type": "object", "properties": {"country": {"enum": ["France"]}}, "required": ["country"]}
     tools = [{"type": "function", "function": {"name": "capital", "parameters": schema}}]
     call = {"id": "1", "type": "function", "function": {"name": "capital", "arguments": '{"country": "France"}'}}
     examples = [*PROMPT, {"role": "assistant", "tool_calls": [call]}] * 2  # The model is too small to do without them.
 
     def call_model(messages: list[Any]) -> Any:
-        if messages[-1]["role"] == "tool":
-            return create(messages=messages, stream=True)
         options = {"tools": tools, "tool_choice": "required", "parallel_tool_calls": False, "max_tokens": 48}
         return create(messages=examples + messages, stream=True, **options)
 
     chat_id = uuid4().hex
     async with Client(grpc_target(node)) as client, model.connect(node) as create:
         async with helper(client, drain_timeout_s=120) as chats:
-            await send(chats, chat_id, QUESTION, lambda prompt: ToolLoop(call_model, prompt, {"capital": capital}, 2))
-        history = await read_prompt(chats, chat_id)
-    assert [message["role"] for message in history[:4]] == ["user", "assistant", "tool", "assistant"]
-    assert history[2]["content"] == "Paris"
+            await send(chats, chat_id, QUESTION, call_model)
+        [_, answer] = await chats.messages(chat_id, tenant=TENANT)
+    assert [part["input"] for part in answer["parts"] if "input" in part] == [{"country": "France"}]
 
 
 @each_helper

@@ -27,7 +27,7 @@ def secured(database: Database, tmp_path: Path) -> Iterator[Pipeline]:
     with running_server("--auth-file", str(auth_file)) as node:
         target = f"{LOOPBACK}:{node.ports['grpc']}"
         with (
-            Client(target, token=tokens.mint(KEY, allow=["all:*"])) as client,
+            Client(target, token=tokens.mint(KEY, all="*")) as client,
             contextlib.closing(Pipeline(database, client, target, tmp_path)) as pipeline,
         ):
             yield pipeline
@@ -35,8 +35,8 @@ def secured(database: Database, tmp_path: Path) -> Iterator[Pipeline]:
 
 def grant(*prefixes: str) -> dict[str, str]:
     """Return the environment of a connector that may create, read and append under the prefixes, but not delete."""
-    scopes = [f"create+read+append:{prefix}" for prefix in ("postgres/", *prefixes)]
-    return {"DURABLE_STREAMS_TOKEN": tokens.mint(KEY, allow=scopes)}
+    paths = ["postgres/", *prefixes]
+    return {"DURABLE_STREAMS_TOKEN": tokens.mint(KEY, create=paths, read=paths, append=paths)}
 
 
 def test_syncs_without_permission_to_request_compaction(secured: Pipeline) -> None:

@@ -20,13 +20,13 @@ KEY = "5a" * 32
 async def test_follows_prefix_across_shards_and_gateway_restart(tmp_path: Path) -> None:
     auth_file, grpc = tmp_path / "auth.toml", f"{LOOPBACK}:{free_ports(1)[0]}"
     auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
-    token = tokens.mint(KEY, allow=["list+read:runs/"])
+    token = tokens.mint(KEY, list="runs/", read="runs/")
     with running_cluster(1, tmp_path / "cluster", shards=2, auth_file=str(auth_file)) as cluster:
         gateway = GatewayServer(tmp_path / "gateway", cluster.targets, ["--auth-file", str(auth_file), "--grpc", grpc])
         old, new = ([cluster.path_on(shard, f"runs/{name}") for shard in (0, 1)] for name in ("old", "new"))
         with running(gateway):
             async with (
-                Client(cluster.targets, token=tokens.mint(KEY, allow=["all:*"])) as writer,
+                Client(cluster.targets, token=tokens.mint(KEY, all="*")) as writer,
                 Client(grpc, token=token) as grpc_client,
                 Client(gateway.url, token=token) as http_client,
                 aclosing(grpc_client.follow_prefix("runs/")) as grpc_events,

@@ -49,7 +49,7 @@ class User:
 
     def __init__(self, stack: AsyncExitStack, subject: str) -> None:
         self._stack = stack
-        self.token = tokens.mint(KEY, allow=["all:*"], subject=subject)
+        self.token = tokens.mint(KEY, all="*", subject=subject)
         self.http = httpx.AsyncClient(headers={"authorization": f"Bearer {self.token}"}, timeout=60, trust_env=False)
         stack.push_async_callback(self.http.aclose)
         self.reads: list[asyncio.Task[None]] = []

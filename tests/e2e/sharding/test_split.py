@@ -74,7 +74,7 @@ class Operator:
     def __init__(self, folder: Path, host_count: int) -> None:
         self.auth_file = folder / "auth.toml"
         self.auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n')
-        self.token = tokens.mint(KEY, allow=["all:*", "all:__ds/", "admin", "revoke"], subject="operator", ttl_s=7200)
+        self.token = tokens.mint(KEY, all=["*", "__ds/"], allow=["admin", "revoke"], subject="operator", ttl_s=7200)
         self.hosts = [Host(folder / f"n{number + 1}", self.auth_file) for number in range(host_count)]
         self.targets = [host.target for host in self.hosts]
         self._repository = str(folder / "backups")
@@ -221,7 +221,7 @@ async def test_everything_continues_when_one_shard_becomes_two_and_four(tmp_path
         # The second host joins each new deployment, so its clients also reach members that have no data yet.
         routes = {"grpc": host.target, "http": host.url, "gateway-grpc": gateway_target, "gateway-http": gateway.url}
         clients = {name: await stack.enter_async_context(Client(at, token=token)) for name, at in routes.items()}
-        revoked_token = tokens.mint(KEY, allow=["all:*"], subject="ann", ttl_s=7200)
+        revoked_token = tokens.mint(KEY, all="*", subject="ann", ttl_s=7200)
         await clients["grpc"].revoke_tokens("ann")
         tabs = await follow_in_browser(stack, tmp_path, [host, gateway], token)
         tasks, stopping = await stack.enter_async_context(asyncio.TaskGroup()), asyncio.Event()

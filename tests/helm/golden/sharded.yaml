@@ -656,7 +656,7 @@ spec:
   automountServiceAccountToken: false
   containers:
   - args:
-    - 'export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow all:helm-test/ --ttl 5m)
+    - 'export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --all helm-test/ --ttl 5m)
 
       stream=helm-test/$(cat /proc/sys/kernel/random/uuid)
 

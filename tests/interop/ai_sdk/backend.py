@@ -18,8 +18,8 @@ from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 from starlette.responses import Response
 
-from durable_streams_client import Client, tokens
-from durable_streams_client.ai import ReadProxy, UIMessageStreams, tenant_prefix, ui_message_chunks
+from durable_streams_client import Client, tenant_prefix, tokens
+from durable_streams_client.ai import ReadProxy, UIMessageStreams, ui_message_chunks
 from tests.client.ai.corpus import STREAMS
 from tests.support.asgi_server import serving
 

@@ -50,23 +50,23 @@ def key_confusion_token(_: Target) -> str:
 
 def with_scoped_token(path: str) -> Attack:
     """Return an attack that requests ``path`` with a token that is scoped to the prefix ``mine/``."""
-    return with_token(lambda target: target.mint(allow=["all:mine/"]), path=path)
+    return with_token(lambda target: target.mint(all="mine/"), path=path)
 
 
 def fork(target: Target) -> str:
-    return target.request("PUT", "/v1/stream/mine/1", target.mint(allow=["all:mine/"]), stream_forked_from=PATH)
+    return target.request("PUT", "/v1/stream/mine/1", target.mint(all="mine/"), stream_forked_from=PATH)
 
 
 def probe_existence(target: Target) -> str:
     """Probe whether the responses reveal that a stream exists."""
-    tokens = (None, target.mint(allow=["all:mine/"]))
+    tokens = (None, target.mint(all="mine/"))
     return ", ".join(target.request("HEAD", path, token) for token in tokens for path in (PATH, PATH + "0"))
 
 
-def with_signed_url(allow: str, method: str = "GET") -> Attack:
+def with_signed_url(method: str, **paths: str) -> Attack:
     def attack(target: Target) -> str:
         return target.request(
-            method, f"{PATH}?access_token={target.mint(allow=[allow])}", body=b"x" if method == "POST" else b""
+            method, f"{PATH}?access_token={target.mint(**paths)}", body=b"x" if method == "POST" else b""
         )
 
     return attack
@@ -94,7 +94,7 @@ def revoked_token(target: Target) -> str:
 
 def token_on_peer_port(target: Target) -> str:
     """Send a client request with a valid token to the peer listener."""
-    request = f"GET {PATH} HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {target.mint(allow=['all:*', 'admin'])}\r\n\r\n"
+    request = f"GET {PATH} HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {target.mint(all='*', allow=['admin'])}\r\n\r\n"
     return send_raw(target, "peer", request.encode(), target.ssl_context)
 
 
@@ -160,9 +160,7 @@ def huge_header(target: Target) -> str:
 def gzip_bomb(target: Target) -> str:
     """Send 1 GB of zeros, compressed with gzip."""
     compressed = gzip.compress(bytes(1 << 24), 9) * 64
-    return target.request(
-        "PUT", "/v1/stream/mine/bomb", target.mint(allow=["all:mine/"]), compressed, content_encoding="gzip"
-    )
+    return target.request("PUT", "/v1/stream/mine/bomb", target.mint(all="mine/"), compressed, content_encoding="gzip")
 
 
 def log_injection(target: Target) -> str:
@@ -201,9 +199,9 @@ ATTACKS: Mapping[str, Attack] = {
     "`//v1/stream/private/1`": with_scoped_token("//v1/stream/private/1"),
     "fork into the attacker's prefix": fork,
     "read an internal stream": with_scoped_token("/v1/stream/__ds/proxy/1"),
-    "signed URL for another stream": with_signed_url("read:mine/1"),
+    "signed URL for another stream": with_signed_url("GET", read="mine/1"),
     "tampered signed URL": forged_url,
-    "append with a signed URL": with_signed_url("all:*", "POST"),
+    "append with a signed URL": with_signed_url("POST", all="*"),
     "revoked static token": revoked_token,
     "client token on the peer port": token_on_peer_port,
     "certificate from another cluster": foreign_certificate,

@@ -57,7 +57,7 @@ class Target:
     @contextlib.contextmanager
     def running(self) -> Iterator["Target"]:
         with running(self.server):
-            owner = self.mint(allow=["all:*"])
+            owner = self.mint(all="*")
             self.request("PUT", f"/v1/stream/{PRIVATE_STREAM}", owner, CONTENT)
             yield self
 
@@ -91,7 +91,7 @@ class Target:
 
     def find_violations(self) -> list[str]:
         """Return the signs of a successful attack: modified or new streams, leaked tokens, and forged log lines."""
-        owner = self.mint(allow=["all:*"])
+        owner = self.mint(all="*")
         content = self.request("GET", f"/v1/stream/{PRIVATE_STREAM}", owner)
         listing = self.request("GET", "/v1/stream/", owner)
         log = (self.server.folder / "stderr.log").read_text()

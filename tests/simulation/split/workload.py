@@ -73,7 +73,7 @@ class HttpClient:
         if subject not in self._tokens:
             with patch.object(tokens, "datetime") as datetime:  # Issue the token before virtual time starts.
                 datetime.now().timestamp.return_value = WALL_START_MS / 1000 - 1
-                self._tokens[subject] = tokens.mint(SIGNING_KEY, allow=["all:*", "revoke"], subject=subject)
+                self._tokens[subject] = tokens.mint(SIGNING_KEY, all="*", allow=["revoke"], subject=subject)
         return self._tokens[subject]
 
 

@@ -10,11 +10,9 @@ the mapping.
 - ``builder``, ``events``: the builder and its events.
 - ``ui_message``, ``ag_ui``: the encoders.
 - ``prompt``: the opposite direction, from a frontend's messages to a prompt.
-- ``tool_loop``: tools that the backend runs.
 """
 
 from durable_streams_client.ai.providers.convert import ag_ui_events, ui_message_chunks
 from durable_streams_client.ai.providers.prompt import chat_completions_prompt
-from durable_streams_client.ai.providers.tool_loop import ToolLoop
 
-__all__ = ["ToolLoop", "ag_ui_events", "chat_completions_prompt", "ui_message_chunks"]
+__all__ = ["ag_ui_events", "chat_completions_prompt", "ui_message_chunks"]

@@ -50,7 +50,7 @@ class AgUiEncoder:
             case events.Finish():
                 yield from self._flush_metadata()
                 yield from self._finish_run(event)
-            case events.Abort() | events.NextStep():
+            case events.Abort():
                 yield from self._flush_metadata()
             case _:
                 assert_never(event)

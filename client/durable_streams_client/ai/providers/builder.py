@@ -2,7 +2,6 @@
 
 import json
 import mimetypes
-from collections import Counter
 from typing import Any
 from uuid import uuid4
 
@@ -34,7 +33,7 @@ class ResponseBuilder:
     """A producer of well-ordered events from content that arrives in any order.
 
     Every block and tool call starts once, before its deltas, and ends once. Calls that the page runs end only in
-    ``end_step``: more input can arrive until then, and a response that fails must not run tools.
+    ``finish``: more input can arrive until then, and a response that fails must not run tools.
 
     Attributes:
         finish_reason: The provider's finish reason, or None if it has not sent one.
@@ -51,8 +50,6 @@ class ResponseBuilder:
         self._call_ids: set[str] = set()
         self._source_ids: set[str] = set()
         self._usage: dict[str, int] = {}
-        self._total_usage = Counter[str]()
-        self._last_reason: FinishReason = "other"
 
     def take_events(self) -> list[Event]:
         """Remove and return the events produced since the last call."""
@@ -180,8 +177,8 @@ class ResponseBuilder:
             if count is not None:
                 self._usage[name] = count
 
-    def end_step(self) -> None:
-        """End one model call after the provider's last event.
+    def finish(self) -> None:
+        """End the response after the provider's last event.
 
         Raises:
             ModelError: The stream is truncated.
@@ -198,14 +195,8 @@ class ResponseBuilder:
             is_unverifiable = call.has_text_input or not call.arguments.strip()
             is_incomplete = reason == "content-filter" or (may_be_cut_off and is_unverifiable)
             self.end_call(call, INCOMPLETE_CALL_ERROR if is_incomplete else "")
-        self._total_usage.update(self._usage)
-        self._calls, self._usage = [], {}
-        self._last_reason, self.finish_reason = reason, None
-
-    def finish(self) -> None:
-        """End the response after its last step."""
-        usage = {**self._total_usage, "totalTokens": self._total_usage.total()} if self._total_usage else {}
-        self._events.append(Finish(self._last_reason, usage))
+        usage = {**self._usage, "totalTokens": sum(self._usage.values())} if self._usage else {}
+        self._events.append(Finish(reason, usage))
 
     def abort(self) -> None:
         """End a response that failed. Its open calls fail too."""

@@ -12,11 +12,9 @@ from durable_streams_client.ai.providers.ag_ui import AgUiEncoder
 from durable_streams_client.ai.providers.anthropic_messages import AnthropicMessagesParser
 from durable_streams_client.ai.providers.builder import ResponseBuilder
 from durable_streams_client.ai.providers.chat_completions import ChatCompletionsParser
-from durable_streams_client.ai.providers.events import BlockDelta, Encoder, Event, NextStep, ToolEnd
+from durable_streams_client.ai.providers.events import Encoder, Event
 from durable_streams_client.ai.providers.fields import Fields, describe_error, get_object, get_text
-from durable_streams_client.ai.providers.prompt import AnsweredCall, encode_step
 from durable_streams_client.ai.providers.responses import ResponsesParser
-from durable_streams_client.ai.providers.tool_loop import ToolLoop, run_tool
 from durable_streams_client.ai.providers.ui_message import UIMessageEncoder
 from durable_streams_client.errors import ModelError
 
@@ -26,14 +24,14 @@ _SNAPSHOT_FIELDS = {"snapshot", "parsed", "parsed_arguments"}
 """The fields in which stream helpers repeat the response so far. Copying them would take quadratic time."""
 
 
-def ui_message_chunks(source: ResponseSource | ToolLoop) -> AsyncIterator[Chunk]:
+def ui_message_chunks(source: ResponseSource) -> AsyncIterator[Chunk]:
     """Convert provider events to the UI message chunks of Vercel's AI SDK, for ``UIMessageStreams``.
 
     Args:
         source: One streaming response in the Chat Completions, Responses or Anthropic Messages format: the events of
             the OpenAI or Anthropic client, mappings, or SSE text. Unknown and malformed events are skipped. Pass the
             result of ``create(stream=True)`` without awaiting it, so that a stop works before the first token. The
-            stream is closed afterwards. For several model calls, pass a ``ToolLoop``.
+            stream is closed afterwards.
 
     Returns:
         The chunks of one message, from ``start`` to ``finish``.
@@ -44,7 +42,7 @@ def ui_message_chunks(source: ResponseSource | ToolLoop) -> AsyncIterator[Chunk]
     return _convert(source, UIMessageEncoder())
 
 
-def ag_ui_events(source: ResponseSource | ToolLoop, thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:
+def ag_ui_events(source: ResponseSource, thread_id: str, run_id: str | None = None) -> AsyncIterator[Chunk]:
     """Convert provider events to the AG-UI events that TanStack AI uses, for ``ChatSessions``.
 
     Args:
@@ -61,23 +59,17 @@ def ag_ui_events(source: ResponseSource | ToolLoop, thread_id: str, run_id: str 
     return _convert(source, AgUiEncoder(thread_id, run_id or uuid4().hex))
 
 
-async def _convert(source: ResponseSource | ToolLoop, encoder: Encoder) -> AsyncIterator[Chunk]:
-    builder = ResponseBuilder()
-    events = _run_steps(source, builder) if isinstance(source, ToolLoop) else _read_step(source, builder)
+async def _convert(source: ResponseSource, encoder: Encoder) -> AsyncIterator[Chunk]:
     for chunk in encoder.start():
         yield chunk
-    async with aclosing(events):
+    async with aclosing(_read_events(source)) as events:
         async for event in events:
             for chunk in encoder.encode(event):
                 yield chunk
-    builder.finish()
-    for event in builder.take_events():
-        for chunk in encoder.encode(event):
-            yield chunk
 
 
-async def _read_step(source: ResponseSource, builder: ResponseBuilder) -> AsyncGenerator[Event]:
-    """Yield the events of one model call."""
+async def _read_events(source: ResponseSource) -> AsyncGenerator[Event]:
+    builder = ResponseBuilder()
     parser = _SourceParser(builder)
     async with open_source(source) as items:
         try:
@@ -86,7 +78,7 @@ async def _read_step(source: ResponseSource, builder: ResponseBuilder) -> AsyncG
                 for event in builder.take_events():
                     yield event
             parser.feed(SseParser.END_OF_EVENT)
-            builder.end_step()
+            builder.finish()
         except Exception:
             builder.abort()
             for event in builder.take_events():
@@ -94,33 +86,6 @@ async def _read_step(source: ResponseSource, builder: ResponseBuilder) -> AsyncG
             raise
     for event in builder.take_events():
         yield event
-
-
-async def _run_steps(loop: ToolLoop, builder: ResponseBuilder) -> AsyncGenerator[Event]:
-    """Yield the events of each model call, followed by the results of its tools."""
-    prompt = list(loop.prompt)
-    for step in range(loop.max_steps):
-        if step:
-            yield NextStep()
-        text, requests, answered = "", list[ToolEnd](), list[AnsweredCall]()
-        async with aclosing(_read_step(loop.create(messages=prompt), builder)) as events:
-            async for event in events:
-                yield event
-                if isinstance(event, BlockDelta) and event.block.kind == "text":
-                    text += event.text
-                elif isinstance(event, ToolEnd) and not event.call.is_provider_executed:
-                    requests.append(event)
-        for request in requests:
-            call = AnsweredCall(request.call.id, request.call.name, request.input, None, request.error)
-            if call.error:
-                answered.append(call)
-            elif call.name in loop.tools:
-                result = await run_tool(loop.tools[call.name], request)
-                yield result
-                answered.append(call._replace(output=result.output, error=result.error))
-        if not requests or len(answered) < len(requests):
-            return
-        prompt = [*prompt, *encode_step(text, answered)]
 
 
 class _SourceParser:

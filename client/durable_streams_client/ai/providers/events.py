@@ -100,7 +100,7 @@ class ToolEnd(NamedTuple):
 
 
 class ToolResult(NamedTuple):
-    """The output or the error of a tool that the provider or the backend ran."""
+    """The output or the error of a tool that the provider ran."""
 
     call: ToolCall
     output: Any
@@ -122,10 +122,6 @@ class File(NamedTuple):
     media_type: str
 
 
-class NextStep(NamedTuple):
-    """The boundary between two model calls of one response."""
-
-
 class Finish(NamedTuple):
     """The end of a response that did not fail. ``usage`` has the token counts, or is empty."""
 
@@ -138,7 +134,7 @@ class Abort(NamedTuple):
 
 
 ToolEvent = ToolStart | ToolDelta | ToolEnd | ToolResult
-Event = BlockStart | BlockDelta | BlockEnd | ToolEvent | Source | File | NextStep | Finish | Abort
+Event = BlockStart | BlockDelta | BlockEnd | ToolEvent | Source | File | Finish | Abort
 
 
 class Encoder(Protocol):

@@ -9,7 +9,7 @@ from durable_streams_client.ai.providers.events import Event, Signature, ToolCal
 
 
 class UIMessageEncoder:
-    """An ``events.Encoder`` that writes a response as one message, with one step per model call."""
+    """An ``events.Encoder`` that writes a response as one message with one step."""
 
     def start(self) -> Iterator[Chunk]:
         """Yield the chunks that start the message."""
@@ -34,9 +34,6 @@ class UIMessageEncoder:
                 yield {"type": "source-document", "sourceId": source_id, "mediaType": media_type, "title": title}
             case events.File(url, media_type):
                 yield {"type": "file", "url": url, "mediaType": media_type}
-            case events.NextStep():
-                yield {"type": "finish-step"}
-                yield {"type": "start-step"}
             case events.Finish(reason, usage):
                 yield {"type": "finish-step"}
                 metadata = {"messageMetadata": {"usage": usage}} if usage else {}

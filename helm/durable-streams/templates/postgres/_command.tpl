@@ -1,12 +1,13 @@
-{{/* The scopes of the connector's token, separated by spaces: the main stream, the prefix of the control stream, and the
-fixed part of each route. Percent-encoding, which scopes require, also makes the paths safe in a shell. */}}
-{{- define "ds.postgresScopes" -}}
+{{/* The options of `token mint` for the connector, one line for each path: the main stream, the prefix of the control
+stream, and the fixed part of each route. A path is quoted for the shell, and `$` is doubled for Kubernetes. */}}
+{{- define "ds.postgresTokenOptions" -}}
 {{- $main := trimAll "/" .stream -}}
 {{- $paths := list $main (printf "%s/" $main) -}}
 {{- range .tables }}{{ with .stream }}{{ $paths = append $paths (trimAll "/" . | splitList "{" | first) }}{{ end }}{{ end -}}
 {{- range concat $paths .previousPaths | uniq -}}
-{{- $path := urlquery . | replace "%2F" "/" | replace "+" "%20" -}}
-{{- printf "create+read+append+delete%s:%s " (ternary "+list" "" (hasSuffix "/" .)) $path -}}
+{{- $path := replace "'" "'\\''" . | replace "$" "$$" | squote }} \
+    --create={{ $path }} --read={{ $path }} --append={{ $path }} --delete={{ $path }}
+{{- if hasSuffix "/" . }} --list={{ $path }}{{ end -}}
 {{- end -}}
 {{- end -}}
 
@@ -16,9 +17,7 @@ It has no subject, so that neither a logout nor a full revocation list revokes i
 {{- if .Values.auth.existingSecret }}
 if [ -z "${DURABLE_STREAMS_TOKEN:-}" ]; then
   DURABLE_STREAMS_TOKEN=$(durable-streams token mint --ttl 365d
-    {{- range include "ds.postgresScopes" .Values.postgresSync | trim | splitList " " }} \
-    --allow {{ . }}
-    {{- end }})
+    {{- include "ds.postgresTokenOptions" .Values.postgresSync }})
   export DURABLE_STREAMS_TOKEN
 fi
 {{- end }}

@@ -30,7 +30,7 @@ spec:
       args:
         - |
           {{- if .Values.auth.existingSecret }}
-          export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --allow all:helm-test/ --ttl 5m)
+          export DURABLE_STREAMS_TOKEN=$(durable-streams token mint --all helm-test/ --ttl 5m)
           {{- end }}
           stream=helm-test/$(cat /proc/sys/kernel/random/uuid)
           durable-streams create $stream --target "$GATEWAY_URL" --content-type text/plain

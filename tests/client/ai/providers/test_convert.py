@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from durable_streams_client.ai import ag_ui_events, ui_message_chunks
-from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.chunks import Chunk, iter_chunks, open_source
 from tests.client.ai.corpus import STREAMS, ProviderStream
 from tests.client.ai.providers.pages import Part, build_ui_message, check_ag_ui_order, collect, iterate
 
@@ -158,3 +158,19 @@ def test_damaged_stream_yields_well_ordered_chunks(name: str, data: st.DataObjec
         container[key] = copy.deepcopy(data.draw(st.sampled_from([None, 1, "", "x", [], [1], {}, {"type": []}])))
     to_parts(events)
     check_ag_ui_order(to_ag_ui(ProviderStream(name, "", events, [])))
+
+
+async def test_closes_stream_when_reader_leaves() -> None:
+    closed = asyncio.Event()
+
+    async def stream() -> AsyncIterator[Any]:
+        try:
+            yield {"choices": [{"delta": {"content": "a"}}]}
+        finally:
+            closed.set()
+
+    async with open_source(iter_chunks(ui_message_chunks(stream()))) as chunks:
+        async for chunk in chunks:
+            if chunk["type"] == "text-delta":
+                break
+    assert closed.is_set()

@@ -21,7 +21,7 @@ async def test_revocation_suspends_subscription_and_survives_restart(tmp_path: P
     def connect(token: str) -> Client:
         return node.client(token=token) if transport == "http" else Client(str(node.target), token=token)
 
-    old = tokens.mint(KEY, allow=["all:*"], subject="ann")
+    old = tokens.mint(KEY, all="*", subject="ann")
     async with node, connect(old) as ann, connect(tokens.mint(KEY, allow=["revoke"])) as backend:
         await ann.stream("wake", content_type="application/json").create()
         await ann.subscription("jobs").create(pattern="jobs/*", wake_stream="wake")
@@ -30,7 +30,7 @@ async def test_revocation_suspends_subscription_and_survives_restart(tmp_path: P
         with pytest.raises(errors.BadRequestError, match="subject"):
             await backend.revoke_tokens("")
         await backend.revoke_tokens("ann")
-        new = tokens.mint(KEY, allow=["all:*"], subject="ann")
+        new = tokens.mint(KEY, all="*", subject="ann")
         with pytest.raises(errors.AuthenticationError, match="revoked"):
             await ann.subscriptions()
     async with node, connect(old) as ann, connect(new) as returning:

@@ -70,7 +70,7 @@ async def serve_node(
 
 @asynccontextmanager
 async def connect_gateway(target: str, credentials: str | None = None) -> AsyncIterator[JsonHandler]:
-    token = credentials or tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/"], ttl_s=600)
+    token = credentials or tokens.mint(SIGNING_KEY, all=["*", "__ds/"], ttl_s=600)
     async with control_client_for(target, token) as client:
         yield JsonHandler(GatewaySubscriptions(client, 10))
 
@@ -163,7 +163,7 @@ async def test_gateway_whose_own_token_is_rejected_is_unavailable(scopes: list[s
 
 async def test_gateway_without_authentication_or_url_uses_its_own_credential_and_the_url_of_the_node() -> None:
     authenticator = make_authenticator()
-    token = tokens.mint(SIGNING_KEY, allow=["all:*", "all:__ds/"])
+    token = tokens.mint(SIGNING_KEY, all=["*", "__ds/"])
     async with serve_node(authenticator) as (node, target), connect_gateway(target, token) as remote:
         _, body = await remote.handle(replace(make_request("create", body=webhook_spec()), base_url=""))
         assert json.loads(body)["webhook"]["signing"]["jwks_url"] == f"{NODE_URL}/__ds/jwks.json"
