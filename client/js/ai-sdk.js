@@ -11,6 +11,7 @@ const PENDING_TOOL_STATES = ["input-available", "approval-requested"];
  * @property {string} id
  * @property {string} status
  * @property {any[]} messages
+ * @property {() => string} generateId
  * @property {(message?: any, options?: any) => Promise<void>} sendMessage
  * @property {(options?: any) => Promise<void>} regenerate
  * @property {() => Promise<void>} resumeStream
@@ -27,8 +28,9 @@ const PENDING_TOOL_STATES = ["input-available", "approval-requested"];
 /**
  * Load a chat, and keep it up to date with other tabs and across broken connections.
  *
- * Meanwhile, `chat.stop()` stops the response on the server, and the server rejects an edit or a regeneration that
- * would remove a message that this page has not shown.
+ * Meanwhile, `chat.stop()` stops the response on the server, and the server rejects a request that would remove a
+ * message that this page has not shown. A change through `setMessages` stays until the next request stores it, or until
+ * the chat changes elsewhere.
  * @param {Chat} chat
  * @param {SyncOptions} [options]
  * @returns {() => void} A function that ends the synchronization.
@@ -41,10 +43,37 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   let requestCount = 0;
   const isBusy = () => requestCount > 0 || chat.status === "submitted" || chat.status === "streaming";
   const storedIds = new Set();
-  /** The ID of the newest response that the backend has announced. */
+  /** The IDs of the messages, responses and updates that this page has shown or requested. */
+  const knownIds = new Set();
+  /** The ID of the newest response or update that this page has shown. */
+  let shownId = "";
+  /** @type {string | undefined} The value of `shownId` when the page last changed its messages. */
+  let basisId;
+  /** The ID of the newest response or update that the backend has announced. */
   let announcedId = "";
-  /** @type {{announcedId: string, lastMessage: unknown} | undefined} The state after the last load. */
+  /** @type {{announcedId: string, lastMessage: unknown, isLive: boolean} | undefined} The state after the last load. */
   let loaded;
+  const prototype = Object.getPrototypeOf(chat);
+  /** @param {any[]} messages */
+  const show = (messages) => Reflect.set(prototype, "messages", messages, chat);
+
+  function rememberMessages() {
+    for (const message of chat.messages) {
+      const responseId = responseIdOf(message);
+      if (responseId && !knownIds.has(responseId)) shownId = responseId;
+      // Another tab can continue an assistant message, so only the response's ID says which version was shown.
+      knownIds.delete(message.id);
+      knownIds.add(responseId ?? message.id);
+    }
+  }
+
+  /** @param {any} message */
+  const isKnown = (message) => knownIds.has(responseIdOf(message) ?? message.id);
+
+  function beginLocalChange() {
+    rememberMessages();
+    basisId = shownId;
+  }
 
   /** @param {string} path */
   async function request(path, method = "GET") {
@@ -74,25 +103,42 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   async function load() {
     const before = { announcedId, lastMessage: chat.messages.at(-1) };
     const isCurrent = loaded?.announcedId === announcedId && loaded.lastMessage === before.lastMessage;
-    if (isBusy() || (isCurrent && !isStreaming(before.lastMessage))) return;
-    const { messages } = await request("");
+    if (isBusy() || (isCurrent && !loaded?.isLive)) return;
+    const { messages: stored, responseId } = await request("");
     if (signal.aborted || isBusy() || chat.messages.at(-1) !== before.lastMessage) return;
-    for (const message of messages) storedIds.add(message.id);
-    const newest = messages.at(-1);
+    for (const message of stored) storedIds.add(message.id);
+    const newest = stored.at(-1);
+    keepUnsentAnswers(newest, before.lastMessage);
+    rememberMessages();
+    if (responseId === basisId && stored.every(isKnown)) {
+      show(withStoredAnswers(chat.messages, stored));
+    } else {
+      basisId = undefined;
+      show([...stored, ...unsentMessages()]);
+    }
+    rememberMessages();
+    knownIds.add(responseId);
+    shownId = responseId;
     // A replay executes the client tools that were pending when the page was closed. It also replaces an outdated
     // error, such as the rejection of a tool result that another tab has sent first.
-    const shownId = before.lastMessage?.metadata?.responseId;
-    const hasOutdatedError = chat.status === "error" && shownId && shownId !== newest?.metadata.responseId;
+    const failedId = chat.status === "error" && responseIdOf(before.lastMessage);
+    const hasOutdatedError = failedId && failedId !== responseIdOf(newest);
+    const showsNewest = chat.messages.includes(newest);
     const needsResume = isStreaming(newest) || hasOutdatedError || (!loaded && newest?.parts.some(isPendingTool));
-    keepUnsentAnswers(newest, before.lastMessage);
-    // A message whose request has failed stays on the page, so that `regenerate()` can send it again.
-    const unsent = chat.messages.filter((message) => message.role === "user" && !storedIds.has(message.id));
-    if (chat.status === "error" && unsent.includes(before.lastMessage)) messages.push(...unsent);
-    chat.messages = messages;
-    loaded = { ...before, lastMessage: chat.messages.at(-1) };
-    if (!needsResume) return;
+    loaded = { ...before, lastMessage: chat.messages.at(-1), isLive: showsNewest && isStreaming(newest) };
+    if (!showsNewest || !needsResume) return;
+    // A resume would clear the error of the unsent messages that follow, so the response is polled instead.
+    if (loaded.lastMessage !== newest) return sleep(RETRY_DELAY_MS);
     await chat.resumeStream();
     if (chat.status === "error" && isStreaming(chat.messages.at(-1))) throw new Error("failed to resume the response");
+  }
+
+  /** Return the messages of a failed request. They stay on the page, so that `regenerate()` can send them again. */
+  function unsentMessages() {
+    if (chat.status !== "error") return [];
+    let start = chat.messages.length;
+    while (chat.messages[start - 1]?.role === "user" && !storedIds.has(chat.messages[start - 1].id)) start--;
+    return chat.messages.slice(start);
   }
 
   /**
@@ -100,11 +146,24 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
    * @param {{body?: object}} [options]
    */
   function submit(send, options) {
-    const knownIds = chat.messages.flatMap(({ id, metadata }) => [id].concat(metadata?.responseId ?? []));
+    beginLocalChange();
+    // The page names the answer, so that its next request can replace an answer that has not arrived.
+    const answerId = chat.generateId();
+    const body = { ...options?.body, knownIds: [...knownIds], answerId };
+    knownIds.add(answerId);
     requestCount++;
-    return send({ ...options, body: { ...options?.body, knownIds } }).finally(() => requestCount--);
+    return send({ ...options, body }).finally(() => requestCount--);
   }
 
+  // `setMessages` assigns to this property. The `Chat` itself changes its state directly.
+  Object.defineProperty(chat, "messages", {
+    configurable: true,
+    get: () => Reflect.get(prototype, "messages", chat),
+    set(messages) {
+      beginLocalChange();
+      show(messages);
+    },
+  });
   chat.sendMessage = (message, options) => submit((extended) => sendMessage(message, extended), options);
   chat.regenerate = (options) => submit(regenerate, options);
   chat.stop = async () => {
@@ -118,7 +177,18 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   return () => {
     controller.abort();
     Object.assign(chat, { sendMessage, regenerate, stop });
+    Reflect.deleteProperty(chat, "messages");
   };
+}
+
+/**
+ * Return the page's messages, with the stored version of each assistant message.
+ * @param {any[]} local
+ * @param {any[]} stored
+ */
+function withStoredAnswers(local, stored) {
+  const answers = new Map(stored.filter(responseIdOf).map((message) => [message.id, message]));
+  return local.map((message) => answers.get(message.id) ?? message);
 }
 
 /**
@@ -127,17 +197,19 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
  * @param {any} local
  */
 function keepUnsentAnswers(stored, local) {
-  if (!stored || stored.metadata.responseId !== local?.metadata?.responseId) return;
+  if (!responseIdOf(stored) || responseIdOf(stored) !== responseIdOf(local)) return;
   for (const [index, part] of stored.parts.entries()) {
     const answer = local.parts[index];
-    const isAnswered = answer?.state === "approval-responded" || answer?.state?.startsWith("output-");
+    const isAnswered = answer?.state === "approval-responded" || String(answer?.state).startsWith("output-");
     if (isPendingTool(part) && isAnswered && answer.toolCallId === part.toolCallId) stored.parts[index] = answer;
   }
 }
 
 /** @param {any} message */
-const isStreaming = (message) => message?.metadata?.responseStatus === "streaming";
+const responseIdOf = (message) => (message?.role === "assistant" ? message.metadata?.responseId : undefined);
+/** @param {any} message */
+const isStreaming = (message) => message?.role === "assistant" && message.metadata?.responseStatus === "streaming";
 /** @param {any} part */
-const isPendingTool = (part) => PENDING_TOOL_STATES.includes(part.state);
+const isPendingTool = (part) => /^(tool-|dynamic-tool$)/.test(part.type) && PENDING_TOOL_STATES.includes(part.state);
 /** @param {number} delayMs */
 const sleep = (delayMs) => new Promise((resolve) => setTimeout(resolve, delayMs));

@@ -17,6 +17,7 @@ from tests.support.server_process import LOOPBACK, ROOT, Process, clean_environm
 pytestmark = pytest.mark.nightly(part="browser")
 
 PROJECT = Path(__file__).parent / "ai_sdk"
+ASSISTANT_UI = Path(__file__).parent / "assistant_ui"
 SEQUENCE_COUNT = 500
 SEQUENCES_PER_TEST = 50
 
@@ -51,7 +52,7 @@ def run(script: str, timeout_s: float, **config: Any) -> str:
 
 
 @pytest.mark.parametrize("first_seed", range(0, SEQUENCE_COUNT, SEQUENCES_PER_TEST))
-def test_pages_agree_after_random_actions(application: dict[str, Any], first_seed: int) -> None:
+def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any], first_seed: int) -> None:
     seeds = list(range(first_seed, first_seed + SEQUENCES_PER_TEST))
     print(run("sequences.mjs", 300, **application, seeds=seeds))
 
@@ -62,7 +63,9 @@ def test_pages_agree_after_random_actions(application: dict[str, Any], first_see
         "provider_recordings",
         "change_between_history_and_resume",
         "stop_does_not_restart_continuation",
-        "synced_page_edits_only_what_it_shows",
+        "synced_page_removes_only_what_it_has_shown",
+        "synced_page_keeps_local_change",
+        "pages_follow_backend_updates",
         "stop_before_headers",
         "token_expires_during_direct_read",
     ],
@@ -74,3 +77,7 @@ def test_scenario(application: dict[str, Any], scenario: str) -> None:
 def test_pages_recover_from_killed_backend(tmp_path: Path) -> None:
     with running_application(tmp_path) as config:
         run("scenarios.mjs", 120, **config, scenario="killed_backend")
+
+
+def test_assistant_ui_edits_reloads_and_switches_branches(application: dict[str, Any]) -> None:
+    npm.run_script(ASSISTANT_UI / "branches.mjs", application["backends"], 120, ASSISTANT_UI)

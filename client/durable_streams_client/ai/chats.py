@@ -71,7 +71,7 @@ def validate_messages(body: Any, is_message: Callable[[Any], bool]) -> None:
         raise RequestError('"messages" must be a non-empty array of UI messages, each with "id", "role" and "parts"')
     if len({message["id"] for message in messages}) < len(messages):
         raise RequestError("each message must have a different ID")
-    if _exceeds_depth(body, MAX_DEPTH):
+    if exceeds_depth(body, MAX_DEPTH):
         raise RequestError(f"the request must not be nested more than {MAX_DEPTH} levels deep")
     try:
         encode_chunk(body)
@@ -79,11 +79,12 @@ def validate_messages(body: Any, is_message: Callable[[Any], bool]) -> None:
         raise RequestError(f"the request is not valid JSON: {error}") from error
 
 
-def _exceeds_depth(value: Any, depth: int) -> bool:
-    if not isinstance(value, dict | list):
+def exceeds_depth(value: Any, depth: int) -> bool:
+    """Return whether a JSON value is nested more than ``depth`` levels deep."""
+    if not isinstance(value, dict | list | tuple):
         return False
     children = value.values() if isinstance(value, dict) else value
-    return depth == 0 or any(_exceeds_depth(child, depth - 1) for child in children)
+    return depth == 0 or any(exceeds_depth(child, depth - 1) for child in children)
 
 
 def route(handler: Callable[P, Awaitable[Response]]) -> Callable[P, Coroutine[Any, Any, Response]]:

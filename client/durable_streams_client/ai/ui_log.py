@@ -1,9 +1,10 @@
 """The storage of a chat of Vercel's AI SDK: a log with one record per request, and a stream for each recent response.
 
-A record is ``{"responseId": ID, "keep": COUNT, "messages": [...]}``. It keeps the first ``COUNT`` messages and replaces
-the others. A part is null if it equals the part at the same position before the record, so each part is stored once.
-The last message is the one that the response extends. The next record includes the result, so a reader needs only the
-log and the newest response.
+``ui_transcript`` defines the records. Each includes the result of the previous response, so a reader needs only the
+log, the newest response and the few responses that were too large to copy.
+
+Reads enforce no size limit, so that a chat can always be opened. They decode one page at a time in a thread, because
+the event loop must keep renewing the leases of other responses.
 
 A response has a stream of its own because the official transport reads a stream from its start until it is closed.
 """
@@ -11,12 +12,14 @@ A response has a stream of its own because the official transport reads a stream
 import asyncio
 import contextlib
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from http import HTTPStatus
 
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, RequestError
-from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
-from durable_streams_client.ai.ui_messages import ABORT_CHUNK, Message, Part, UIMessageBuilder, end_chunks
+from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunks
+from durable_streams_client.ai.ui_messages import ABORT_CHUNK, Message, UIMessageBuilder, end_chunks
+from durable_streams_client.ai.ui_transcript import Transcript
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -31,8 +34,12 @@ from durable_streams_client.errors import (
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.retry_loop import retry_request
-from durable_streams_client.types import START
+from durable_streams_client.types import START, Offset, Page
 
+MAX_CHAT_BYTES = 64 * 1024 * 1024
+"""The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory."""
+MAX_COPIED_BYTES = 256 * 1024
+"""The size of the largest response that is copied to the log. A larger one might not fit into an append."""
 READ_GRACE_MS = 60_000
 """The minimum retention of a response after its end, because pages may still be reading it."""
 _RESPONSE_ID = re.compile("[0-9a-f]{32}")
@@ -44,14 +51,12 @@ class UIChatLog:
     def __init__(self, client: Client, stream: Stream) -> None:
         self._client = client
         self._tail = START
+        self._logged_bytes = 0
+        """The size of the log and of the retained responses."""
+        self._response_bytes = 0
+        """The size of the newest response."""
         self.stream = stream
-        self.logged: list[Message] = []
-        """The messages at the start of the newest response."""
-        self.messages: list[Message] = []
-        """The messages, including what the newest response has written so far."""
-        self.used_ids: set[str] = set()
-        """The IDs of all messages, including removed ones."""
-        self.response_ids: list[str] = []
+        self.transcript = Transcript()
         self.terminal: Chunk | None = None
         """The chunk that has ended the newest response."""
 
@@ -63,7 +68,7 @@ class UIChatLog:
     @property
     def is_streaming(self) -> bool:
         """Whether the newest response is in flight."""
-        return bool(self.response_ids) and self.terminal is None
+        return self.transcript.result is not None and self.terminal is None
 
     def response(self, response_id: str) -> Stream:
         """Return the stream of a response. The ``-`` segment keeps it on the log's shard."""
@@ -74,31 +79,31 @@ class UIChatLog:
     async def refresh(self) -> None:
         """Read the new records and the newest response. A missing chat has no messages."""
         await self._read_records()
-        while self.response_ids:
-            builder = UIMessageBuilder(self.logged[-1])
-            try:
-                page = await self.response(self.response_ids[-1]).read_all()
-                builder.feed(page.json(), is_last=page.closed)
-            except StreamNotFoundError:
-                if await self._read_records():  # A later request has deleted the response.
-                    continue
-                builder.feed([], is_last=True)
-            self.messages, self.terminal = [*self.logged[:-1], builder.message], builder.terminal
-            return
+        while not await self._read_response():
+            if not await self._read_records():  # Otherwise, a later request has deleted the response.
+                return
 
-    async def commit(self, messages: list[Message], response_id: str) -> bool:
-        """Store the messages, unless the log has grown since ``refresh``. Return whether they were stored.
+    def encode(self, messages: list[Message], response_id: str, *, is_update: bool) -> bytes:
+        """Return the record that makes ``messages`` the conversation.
+
+        Raises:
+            RequestError: The chat is full. An update is exempt, so that the backend can moderate any chat.
+        """
+        retains_result = self._response_bytes > MAX_COPIED_BYTES
+        record = self.transcript.encode(messages, response_id, is_update=is_update, retains_result=retains_result)
+        size_bytes = self._logged_bytes + len(record) + (self._response_bytes if retains_result else 0)
+        if size_bytes > MAX_CHAT_BYTES and not is_update:
+            raise RequestError(
+                f"The chat would exceed {MAX_CHAT_BYTES // 2**20} MiB. Send a smaller message, or start a new chat.",
+                HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+            )
+        return record
+
+    async def commit(self, record: bytes, response_id: str) -> bool:
+        """Append a record, unless the log has grown since ``refresh``. Return whether it was stored.
 
         The response's stream is deleted if the log certainly does not refer to it.
         """
-        pairs = enumerate(zip(self.logged, messages, strict=False))
-        keep = next((index for index, (old, new) in pairs if old != new), len(self.logged))
-        changed = []
-        for position, message in enumerate(messages[keep:], keep):
-            old = self._logged_parts(position)
-            parts = [None if old.get(index) == part else part for index, part in enumerate(message["parts"])]
-            changed.append({**message, "parts": parts})
-        record = encode_chunk({"responseId": response_id, "keep": keep, "messages": changed})
 
         async def append() -> None:
             with contextlib.suppress(OffsetMismatchError):  # An earlier attempt may have been committed.
@@ -111,7 +116,7 @@ class UIChatLog:
                 await self._discard_response(response_id)
             raise
         await self._read_records()
-        if response_id in self.response_ids:
+        if response_id in self.transcript.response_ids:
             return True
         await self._discard_response(response_id)
         return False
@@ -132,7 +137,7 @@ class UIChatLog:
 
     async def delete_old_responses(self) -> None:
         """Try to delete the streams of responses whose messages are in the log. The next request repeats this."""
-        if not (old_ids := set(self.response_ids[:-2])):
+        if not (old_ids := set(self.transcript.response_ids[:-2]).difference(self.transcript.retained_ids)):
             return
         prefix = f"{self.stream.path}/-/"
         with contextlib.suppress(DurableStreamError):
@@ -150,22 +155,50 @@ class UIChatLog:
 
     async def _read_records(self) -> bool:
         """Apply the new records, and return whether there were any."""
-        try:
-            page = await self.stream.read_all(self._tail)
-        except StreamNotFoundError:
-            return False
-        self._tail, records = page.next_offset, page.json()
-        for record in records:
-            for position, message in enumerate(record["messages"], record["keep"]):
-                old = self._logged_parts(position)
-                message["parts"] = [part or old[index] for index, part in enumerate(message["parts"])]
-                self.used_ids.add(message["id"])
-            self.logged[record["keep"] :] = record["messages"]
-            self.response_ids.append(record["responseId"])
-        return bool(records)
+        count = len(self.transcript.response_ids)
+        with contextlib.suppress(StreamNotFoundError):
+            async for page in _read_pages(self.stream, self._tail):
+                for record in await asyncio.to_thread(page.json):
+                    if self.transcript.retains_result(record):
+                        await self._read_response()
+                        self._logged_bytes += self._response_bytes
+                    self.transcript.apply(record)
+                self._logged_bytes += sum(map(len, page.bodies))
+                self._tail = page.next_offset
+        return len(self.transcript.response_ids) > count
 
-    def _logged_parts(self, position: int) -> dict[int, Part]:
-        return dict(enumerate(self.logged[position]["parts"])) if position < len(self.logged) else {}
+    async def _read_response(self) -> bool:
+        """Read the response to the last applied record. Return False if its stream is missing."""
+        self._response_bytes = 0
+        self.terminal = None
+        if (message := self.transcript.extended_message) is None:
+            return True
+        builder = UIMessageBuilder(message)
+
+        def feed(page: Page) -> None:
+            builder.feed(page.json(), is_last=page.closed)
+
+        exists = True
+        try:
+            async for page in _read_pages(self.response(self.transcript.response_ids[-1]), START):
+                await asyncio.to_thread(feed, page)
+                self._response_bytes += sum(map(len, page.bodies))
+        except StreamNotFoundError:
+            builder.feed([], is_last=True)
+            exists = False
+        self.transcript.result = builder.message
+        self.terminal = builder.terminal
+        return exists
+
+
+async def _read_pages(stream: Stream, offset: Offset) -> AsyncIterator[Page]:
+    """Yield the pages from ``offset`` to the stream's tail."""
+    while True:
+        page = await stream.read(offset)
+        yield page
+        if page.up_to_date or page.closed:
+            return
+        offset = page.next_offset
 
 
 async def _retry(write: Callable[[], Awaitable[None]]) -> None:

@@ -15,6 +15,8 @@ TERMINAL_STATUSES = {"finish": "finished", "abort": "stopped", "error": "failed"
 UNFINISHED_TOOL_STATES = ("input-streaming", "input-available", "approval-requested", "approval-responded")
 INTERRUPTED_TOOL_TEXT = "The tool call was interrupted."
 ABORT_CHUNK = {"type": "abort"}
+MAX_REPLAY_DELTA_CHARACTERS = 32_768
+"""The longest text in one chunk of a replay. Each chunk must fit into an append."""
 
 _TOOL_STATES = {
     "tool-input-start": "input-streaming",
@@ -43,9 +45,19 @@ def pick(source: Chunk, *names: str) -> dict[str, Any]:
     return {name: source[name] for name in names if name in source}
 
 
+def is_tool(part: Part) -> bool:
+    """Return whether a part is a tool call. Only the type tells, because an application's parts can have any fields."""
+    return bool(part["type"] == "dynamic-tool" or part["type"].startswith("tool-"))
+
+
+def tool_name(part: Part) -> str:
+    """Return the name of the tool that a part calls."""
+    return str(part["toolName"] if part["type"] == "dynamic-tool" else part["type"].removeprefix("tool-"))
+
+
 def is_unfinished_tool(part: Part) -> bool:
     """Return whether a part is a tool call without a result."""
-    return part.get("state") in UNFINISHED_TOOL_STATES
+    return is_tool(part) and part.get("state") in UNFINISHED_TOOL_STATES
 
 
 def start_chunk(message: Message) -> Chunk:
@@ -107,8 +119,8 @@ class UIMessageBuilder:
     def _end_open_parts(self) -> Iterator[Chunk]:
         for kind, part_id in self._open_texts:
             yield {"type": f"{kind}-end", "id": part_id}
-        for part in self._parts[self._step_start() :]:
-            if part.get("state") == "input-streaming":  # Discard the partial input that the page has parsed.
+        for part in filter(is_tool, self._parts[self._step_start() :]):
+            if part["state"] == "input-streaming":  # Discard the partial input that the page has parsed.
                 yield {"type": "tool-input-start", **_call_fields(part)}
         for part in filter(is_unfinished_tool, self._parts):
             yield {"type": "tool-output-error", "toolCallId": part["toolCallId"], "errorText": INTERRUPTED_TOOL_TEXT}
@@ -120,7 +132,8 @@ class UIMessageBuilder:
         elif kind in _TOOL_STATES:
             self._apply_tool(chunk)
         elif kind == "tool-approval-response":
-            part = {part["approval"]["id"]: part for part in self._parts if "approval" in part}[chunk["approvalId"]]
+            calls = {part["approval"]["id"]: part for part in filter(is_tool, self._parts) if "approval" in part}
+            part = calls[chunk["approvalId"]]
             part["approval"].update(pick(chunk, "approved", "reason"))
             part.update(pick(chunk, "providerExecuted"), state="approval-responded")
         elif kind.startswith("data-"):
@@ -146,8 +159,12 @@ class UIMessageBuilder:
             self._parts.append(self._open_texts[key])
         part = self._open_texts[key]
         part.update(pick(chunk, "providerMetadata", "citations"))
-        if phase == "delta":
-            part["text"] += chunk["delta"]
+        if phase == "delta" and isinstance(chunk["delta"], str):
+            # CPython extends a string in place only if one local variable refers to it. Otherwise, each delta would
+            # copy the whole text.
+            text = part.pop("text")
+            text += chunk["delta"]
+            part["text"] = text
         elif phase == "end":
             self._open_texts.pop(key)["state"] = "done"
 
@@ -156,7 +173,7 @@ class UIMessageBuilder:
         # Some providers reuse a call ID in a later step.
         candidates = self._parts[self._step_start() if is_input else 0 :]
         call_id = chunk["toolCallId"]
-        calls = [part for part in candidates if part.get("toolCallId") == call_id]
+        calls = [part for part in filter(is_tool, candidates) if part["toolCallId"] == call_id]
         if is_input and not calls:
             name = chunk["toolName"]
             calls = [{"type": "dynamic-tool", "toolName": name} if chunk.get("dynamic") else {"type": f"tool-{name}"}]
@@ -174,7 +191,7 @@ class UIMessageBuilder:
     def _apply_data(self, chunk: Chunk) -> None:
         if chunk.get("transient"):
             return
-        for part in self._parts if "id" in chunk else ():
+        for part in self._parts if chunk.get("id") is not None else ():
             if (part["type"], part.get("id")) == (chunk["type"], chunk["id"]):
                 part["data"] = chunk["data"]
                 return
@@ -193,10 +210,11 @@ def replay_chunks(message: Message, sdk_version: int) -> Iterator[Chunk]:
         if kind in ("text", "reasoning"):
             part_id = part.get("id", f"replay-{index}")
             yield {"type": f"{kind}-start", "id": part_id, **pick(part, "providerMetadata")}
-            yield {"type": f"{kind}-delta", "id": part_id, "delta": part["text"]}
-            if part["state"] == "done":
+            for delta in _split(part["text"]):
+                yield {"type": f"{kind}-delta", "id": part_id, "delta": delta}
+            if part.get("state") != "streaming":
                 yield {"type": f"{kind}-end", "id": part_id, **pick(part, "citations")}
-        elif "toolCallId" in part:
+        elif is_tool(part):
             yield from _replay_tool(part, sdk_version)
         else:
             yield {"type": "start-step"} if kind == "step-start" else part
@@ -210,7 +228,8 @@ def _replay_tool(part: Part, sdk_version: int) -> Iterator[Chunk]:
     else:  # `tool-input-available` would make the page execute the tool again.
         yield {"type": "tool-input-start", **_call_fields(part)}
         if "input" in part:
-            yield {"type": "tool-input-delta", **call_id, "inputTextDelta": json.dumps(part["input"])}
+            for delta in _split(json.dumps(part["input"])):
+                yield {"type": "tool-input-delta", **call_id, "inputTextDelta": delta}
     if approval := part.get("approval"):
         fields = {field: approval[name] for field, name in _APPROVAL_FIELDS.items() if name in approval}
         yield {"type": "tool-approval-request", **call_id, **fields}
@@ -222,10 +241,15 @@ def _replay_tool(part: Part, sdk_version: int) -> Iterator[Chunk]:
         yield {"type": f"tool-{state}", **call_id, **pick(part, *_RESULT_FIELDS), **metadata}
 
 
+def _split(text: str) -> Iterator[str]:
+    for start in range(0, len(text), MAX_REPLAY_DELTA_CHARACTERS):
+        yield text[start : start + MAX_REPLAY_DELTA_CHARACTERS]
+
+
 def _call_fields(part: Part) -> Chunk:
-    fields = {**pick(part, *_CALL_FIELDS), "toolName": part["type"].removeprefix("tool-")}
+    fields = {**pick(part, *_CALL_FIELDS), "toolName": tool_name(part)}
     if part["type"] == "dynamic-tool":
-        fields.update(toolName=part["toolName"], dynamic=True)
+        fields["dynamic"] = True
     if "callProviderMetadata" in part:
         fields["providerMetadata"] = part["callProviderMetadata"]
     return fields

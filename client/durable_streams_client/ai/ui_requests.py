@@ -1,28 +1,41 @@
-"""The effect of a request of Vercel's AI SDK on the stored messages, without I/O.
+"""The effect of a request of Vercel's AI SDK or of an update by the backend on the stored messages, without I/O.
 
-A request contains the page's copy of the whole chat, which may be stale or forged. Only the user's new or edited
-messages and the answers to pending tool calls are taken from it.
+A request contains the conversation that the page shows, which becomes the stored one. It may be stale or forged, so it
+supplies only the order of the messages, the user's messages, and the answers to pending tool calls.
 """
 
 from collections.abc import Container
 from copy import deepcopy
 from http import HTTPStatus
-from itertools import takewhile
 from typing import Any
 from uuid import uuid4
 
 from durable_streams_client.ai.chats import RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, repair_surrogates
-from durable_streams_client.ai.ui_messages import INTERRUPTED_TOOL_TEXT, Message, Part, is_unfinished_tool, pick
+from durable_streams_client.ai.ui_messages import (
+    INTERRUPTED_TOOL_TEXT,
+    TERMINAL_STATUSES,
+    Message,
+    Part,
+    is_tool,
+    is_unfinished_tool,
+    pick,
+    tool_name,
+)
+from durable_streams_client.ai.ui_transcript import Transcript, is_same
 
 STALE_TEXT = "The chat was changed in another tab. Reload the page and try again."
+REVOKED_TEXT = "A message on this page has been removed or replaced. Reload the page and try again."
 
 
 def validate_request(body: Any) -> None:
     """Raise ``RequestError`` unless ``body`` has the shape of a request of the AI SDK."""
     validate_messages(body, _is_message)
-    if not isinstance(body.get("messageId"), str | None) or not isinstance(body.get("knownIds", []), list):
-        raise RequestError('"messageId" must be a string, and "knownIds" must be an array')
+    for name in ("messageId", "answerId"):
+        if not isinstance(body.get(name), str | None):
+            raise RequestError(f'"{name}" must be a string')
+    if not isinstance(body.get("knownIds", []), list):
+        raise RequestError('"knownIds" must be an array')
 
 
 def _is_message(value: Any) -> bool:
@@ -43,78 +56,156 @@ def _is_part(value: Any, role: str) -> bool:
             return False
 
 
-def apply_request(stored: list[Message], used_ids: Container[str], body: Chunk, response_id: str) -> list[Message]:
+def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_tools: Container[str]) -> list[Message]:
     """Return the messages after a valid request. The last one is the assistant message that the response extends.
 
     Args:
-        stored: The chat's messages.
-        used_ids: The IDs of all messages that the chat has ever had.
+        transcript: The stored chat.
         body: The request.
         response_id: The ID of the new response.
+        client_tools: The names of the tools whose results the page may supply.
 
     Raises:
-        RequestError: The request is based on an outdated copy of the chat.
+        RequestError: The request is based on an outdated copy of the chat, or supplies what only the backend may.
     """
-    messages, sent = deepcopy(stored), body["messages"]
-    _merge_answers(messages, sent)
-    new = list(takewhile(lambda message: message["role"] == "user" and message["id"] not in used_ids, reversed(sent)))
-    answer: Message = {"id": uuid4().hex, "role": "assistant", "metadata": {}, "parts": []}
-    if new:
-        messages += map(_user_message, reversed(new))
-    elif sent[-1]["role"] == "user":
-        # With the old ID, the new answer replaces the old one on a page that has loaded the history just before.
-        answer["id"] = _rewind(messages, body)
-    else:
-        _require_current(bool(messages) and _response_id(sent[-1]) == _response_id(messages[-1]))
-        answer = messages.pop()
-        _require_current(answer["metadata"]["responseStatus"] != "streaming")
-        if body.get("messageId") not in (None, answer["id"]):
-            raise RequestError("Only the newest message can be continued.", HTTPStatus.CONFLICT)
-    answer["metadata"].update(responseId=response_id, responseStatus="streaming")
-    return [*messages, answer]
-
-
-def _rewind(messages: list[Message], body: Chunk) -> str:
-    """Remove what follows the user message that is edited or answered again. Return the ID of its old answer."""
-    last, target_id = body["messages"][-1], body.get("messageId")
-    ids = [message["id"] for message in messages]
-    _require_current(last["id"] in ids and target_id in (None, *ids))
-    end = ids.index(last["id"]) + 1
-    answers = [message for message in messages[end:] if message["role"] == "assistant"]
-    _require_current(messages[end - 1]["role"] == "user")
-    # The page has removed the later messages before sending, so the request does not show which of them it has seen.
+    resolved = (_resolve(transcript, sent, client_tools) for sent in body["messages"])
+    messages = [message for message in resolved if message is not None]
     if "knownIds" in body:
-        removed_ids = {*_user_ids(messages[end:]), *map(_response_id, answers)}
-        _require_current(removed_ids.issubset(map(str, body["knownIds"])))
-    if target_id is None:  # The page regenerates the turn that is its last one.
-        _require_current(not _user_ids(messages[end:]))
+        _require_known(transcript, messages, set(map(str, body["knownIds"])))
+    if body["messages"][-1]["role"] == "assistant" and body.get("trigger") != "regenerate-message":
+        _validate_continuation(transcript, body, client_tools)
+        answer = messages.pop()
     else:
-        _require_current({message["id"] for message in body["messages"]}.issuperset(_user_ids(messages[:end])))
-        if body.get("trigger") != "regenerate-message":
-            _require_current(target_id == last["id"])
-            messages[end - 1] = _user_message(last)
-    del messages[end:]
-    return str(answers[0]["id"])
+        answer = {"id": _choose_answer_id(transcript, body), "role": "assistant", "metadata": {}, "parts": []}
+    metadata = {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}
+    return [*messages, {**answer, "metadata": metadata}]
 
 
-def _merge_answers(messages: list[Message], sent: list[Message]) -> None:
-    """Copy the page's tool results and approvals to the stored calls that wait for them."""
-    sent_by_id = {message["id"]: message for message in sent}
-    for message in messages:
-        copy = sent_by_id.get(message["id"])
-        if copy and message["role"] == "assistant" and _response_id(copy) == _response_id(message):
-            answers = {str(part.get("toolCallId")): part for part in copy["parts"]}
-            for part in filter(is_unfinished_tool, message["parts"]):
-                _merge_answer(part, answers.get(part["toolCallId"], {}))
+def append_question(transcript: Transcript, question: Message) -> list[Message]:
+    """Return the conversation with a new user message, or up to that message if it is the newest one already."""
+    messages = transcript.messages
+    if transcript.find(question["id"]) is None:
+        return [*messages, question]
+    positions = [index for index, message in enumerate(messages) if message["role"] == "user"]
+    if not positions or messages[positions[-1]]["id"] != question["id"]:
+        raise ValueError(f"cannot send message {question['id']!r} again: it is no longer the newest user message")
+    return [*messages[: positions[-1]], question]
 
 
-def _merge_answer(part: Part, answer: Part) -> None:
+def apply_update(transcript: Transcript, updated: list[Message], update_id: str) -> list[Message]:
+    """Return the messages to store for the result of the backend's update function.
+
+    Raises:
+        ValueError: The result is not a list of messages that pages can load and send back.
+    """
+    if updated != []:
+        validate_messages({"messages": updated}, _is_message)
+    messages = []
+    for message in copy_messages(updated):
+        stored = transcript.find(message["id"])
+        if stored is not None and is_same(message, repair_surrogates(stored)):
+            messages.append(stored)
+            continue
+        if message["role"] == "assistant":
+            _validate_assistant_message(message)
+            # With a new response ID, a page's answer to the old version of a tool call does not apply to the new one.
+            metadata = message["metadata"] = {**(message.get("metadata") or {}), "responseId": update_id}
+            if metadata.get("responseStatus") not in TERMINAL_STATUSES.values():
+                metadata["responseStatus"] = "finished"
+        messages.append(message)
+    return messages
+
+
+def _validate_assistant_message(message: Message) -> None:
+    if not isinstance(message.get("metadata"), dict | None):
+        raise RequestError(f"the metadata of assistant message {message['id']!r} must be an object")
+    for part in message["parts"]:
+        if not _is_replayable(part):
+            raise ValueError(
+                f"a {part['type']!r} part of message {message['id']!r} lacks a field that the AI SDK needs"
+            )
+
+
+def _is_replayable(part: Part) -> bool:
+    if part["type"] in ("text", "reasoning"):
+        return isinstance(part.get("text"), str)
+    if not is_tool(part):
+        return True
+    required = ["toolCallId", "state", "toolName"] if part["type"] == "dynamic-tool" else ["toolCallId", "state"]
+    if not all(isinstance(part.get(name), str) for name in required):
+        return False
+    if "approval" in part or part["state"].startswith("approval-"):
+        return isinstance(part.get("approval"), dict) and "id" in part["approval"]
+    return True
+
+
+def _resolve(transcript: Transcript, sent: Message, client_tools: Container[str]) -> Message | None:
+    """Return the message to store for a page's message, or None if the page has made it up, such as a greeting."""
+    stored = transcript.find(sent["id"])
+    if transcript.is_revoked(sent):
+        raise RequestError(REVOKED_TEXT, HTTPStatus.CONFLICT)
+    if stored is not None and stored["role"] != sent["role"]:
+        raise RequestError(f"the role of message {sent['id']!r} must be {stored['role']!r}")
+    if sent["role"] == "user":
+        return stored if is_same(sent, stored) else repair_surrogates(sent)
+    if stored is None and _response_id(sent) is not None:  # The chat has been deleted or has expired.
+        raise RequestError(REVOKED_TEXT, HTTPStatus.CONFLICT)
+    if stored is None or _response_id(sent) != _response_id(stored):
+        return stored
+    message = {**stored, "parts": [deepcopy(part) if is_unfinished_tool(part) else part for part in stored["parts"]]}
+    for part, answer in _pending_calls(message, sent):
+        _merge_answer(part, answer, client_tools)
+    return message
+
+
+def _require_known(transcript: Transcript, messages: list[Message], known_ids: set[str]) -> None:
+    """Reject a request if its page has missed an update, or has never shown a message that the request removes."""
+    if transcript.ids_since_update:
+        _require_current(not known_ids.isdisjoint(transcript.ids_since_update))
+    kept_ids = {message["id"] for message in messages}
+    for message in transcript.messages:
+        _require_current(message["id"] in kept_ids or message["id"] in known_ids or _response_id(message) in known_ids)
+
+
+def _validate_continuation(transcript: Transcript, body: Chunk, client_tools: Container[str]) -> None:
+    sent = body["messages"][-1]
+    stored = transcript.find(sent["id"])
+    if stored is None or _response_id(sent) != _response_id(stored):
+        raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
+    _require_current(stored["metadata"]["responseStatus"] != "streaming")
+    if "knownIds" not in body:  # A page sends tool results by itself, which must not remove another tab's turns.
+        _require_current(all(message["id"] != sent["id"] for message in transcript.messages[:-1]))
+    if body.get("messageId") not in (None, sent["id"]):
+        raise RequestError("Only the newest message can be continued.", HTTPStatus.CONFLICT)
+    for part, answer in _pending_calls(stored, sent):
+        if answer.get("state") in ("output-available", "output-error") and tool_name(part) not in client_tools:
+            raise RequestError(f"a page cannot supply the result of {tool_name(part)!r}, which is not in client_tools")
+
+
+def _choose_answer_id(transcript: Transcript, body: Chunk) -> str:
+    """Return an unused ID. Frontends keep a replaced answer as a branch only if the new one has another ID."""
+    proposed = body.get("answerId")
+    if proposed and transcript.find(proposed) is None and all(sent["id"] != proposed for sent in body["messages"]):
+        return str(proposed)
+    return uuid4().hex
+
+
+def _pending_calls(stored: Message, sent: Message) -> list[tuple[Part, Part]]:
+    """Return each unfinished tool call of a stored message with the page's copy of it."""
+    answers = {str(part.get("toolCallId")): part for part in filter(is_tool, sent["parts"])}
+    return [(part, answers.get(str(part["toolCallId"]), {})) for part in filter(is_unfinished_tool, stored["parts"])]
+
+
+def _merge_answer(part: Part, answer: Part, client_tools: Container[str]) -> None:
+    """Copy the page's approval and result to a stored call that waits for them."""
     approval = answer.get("approval")
     if part["state"] == "approval-requested" and isinstance(approval, dict) and "approved" in approval:
         reason = pick(approval, "reason") if isinstance(approval.get("reason"), str) else {}
         part["approval"].update(reason, approved=approval["approved"] is True)
         part["state"] = "approval-responded"
-    if part.get("providerExecuted") or ("approval" in part and not part["approval"].get("approved")):
+    if tool_name(part) not in client_tools or part.get("providerExecuted"):
+        return
+    if "approval" in part and not part["approval"].get("approved"):
         return
     if answer.get("state") == "output-available":
         part.update(state="output-available", output=answer.get("output"))
@@ -122,35 +213,35 @@ def _merge_answer(part: Part, answer: Part) -> None:
         part.update(state="output-error", errorText=str(answer.get("errorText", "")))
 
 
+def copy_messages(messages: list[Message]) -> list[Message]:
+    """Return copies that can be modified and encoded as UTF-8."""
+    # A thread holds the GIL for the whole of a JSON call, so each message gets its own.
+    return [repair_surrogates(message) for message in messages]
+
+
 def model_messages(messages: list[Message]) -> list[Message]:
     """Return the messages for the model. Providers reject empty messages, and earlier tool calls without a result."""
-    messages = repair_surrogates(messages)
+    messages = copy_messages(messages)
     for message in messages[:-1]:
         for part in filter(is_unfinished_tool, message["parts"]):
             part.update(state="output-error", errorText=INTERRUPTED_TOOL_TEXT)
     for message in messages:
-        for part in message["parts"]:
-            if part.get("state") == "output-error":
+        for part in filter(is_tool, message["parts"]):
+            if part["state"] == "output-error":
                 part.setdefault("input", {})
                 part.pop("approval", None)  # It may be unanswered, which is invalid in this state.
     return [message for message in messages if any(map(_has_content, message["parts"]))]
 
 
 def _has_content(part: Part) -> bool:
-    return bool(part["type"] != "step-start" and part.get("text") != "")
-
-
-def _user_message(sent: Message) -> Message:
-    return pick(sent, "id", "role", "metadata", "parts")
-
-
-def _user_ids(messages: list[Message]) -> list[str]:
-    return [message["id"] for message in messages if message["role"] == "user"]
+    if part["type"] in ("text", "reasoning"):
+        return bool(part["text"])
+    return bool(part["type"] != "step-start")
 
 
 def _response_id(message: Message) -> Any:
     metadata = message.get("metadata")
-    return metadata.get("responseId") if isinstance(metadata, dict) else None
+    return metadata.get("responseId") if message["role"] == "assistant" and isinstance(metadata, dict) else None
 
 
 def _require_current(is_current: object) -> None:

@@ -1,8 +1,9 @@
 """Backend for Vercel's AI SDK, with its default transport or with ``@durable-streams/aisdk-transport``."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+import logging
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from contextlib import aclosing, suppress
 from http import HTTPStatus
 from typing import Any, Literal
 from urllib.parse import quote
@@ -11,10 +12,18 @@ from uuid import UUID, uuid4, uuid5
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, ChatBackend, Generate, RequestError, route
+from durable_streams_client.ai.chats import (
+    MAX_DEPTH,
+    WRITE_TIMEOUT_S,
+    ChatBackend,
+    Generate,
+    RequestError,
+    exceeds_depth,
+    route,
+)
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import Chunk, encode_chunk, encode_chunks, repair_surrogates
-from durable_streams_client.ai.ui_log import UIChatLog
+from durable_streams_client.ai.ui_log import MAX_COPIED_BYTES, UIChatLog
 from durable_streams_client.ai.ui_messages import (
     ABORT_CHUNK,
     TERMINAL_STATUSES,
@@ -26,12 +35,23 @@ from durable_streams_client.ai.ui_messages import (
     replay_chunks,
     start_chunk,
 )
-from durable_streams_client.ai.ui_requests import STALE_TEXT, apply_request, model_messages, validate_request
-from durable_streams_client.ai.writer import NO_STORE
+from durable_streams_client.ai.ui_requests import (
+    STALE_TEXT,
+    append_question,
+    apply_request,
+    apply_update,
+    copy_messages,
+    model_messages,
+    validate_request,
+)
+from durable_streams_client.ai.ui_transcript import Transcript, is_same
+from durable_streams_client.ai.writer import NO_STORE, OpenSource
 from durable_streams_client.errors import DurableStreamError, ModelError, StreamNotFoundError
 from durable_streams_client.streams.producer import Producer
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import NOW, Offset, WriterLease
+
+log = logging.getLogger(__name__)
 
 SSE_HEADERS = {
     # Without no-transform, a compressing proxy such as a Next.js rewrite buffers the whole response.
@@ -44,6 +64,11 @@ KEEP_ALIVE_INTERVAL_S = 15.0
 MISSING_CHAT_POLL_S = 1.0
 MAX_SEND_ATTEMPTS = 20
 REPLAY_TTL_S = 600
+MAX_RESPONSE_BYTES = 32 * 1024 * 1024
+"""The approximate size at which a response fails, so that it leaves room in its chat."""
+MAX_CHUNK_DEPTH = MAX_DEPTH - 10
+"""The maximum nesting of a chunk. Pages send its content back, a few levels deep in each later request."""
+RESERVED_METADATA = ("responseId", "responseStatus")
 _DONE_EVENT = b"data: [DONE]\n\n"
 
 
@@ -71,11 +96,19 @@ class UIMessageStreams(ChatBackend):
 
     @route
     async def send_response(
-        self, chat_id: str, body: Any, generate: Generate, *, tenant: str, read_url: str | None = None
+        self,
+        chat_id: str,
+        body: Any,
+        generate: Generate,
+        *,
+        tenant: str,
+        client_tools: Collection[str] = (),
+        read_url: str | None = None,
     ) -> Response:
-        """Store a new message, an edit, a regeneration or tool answers, and write the response in the background.
+        """Store the conversation that the page shows, and write the response in the background.
 
-        A chat has one response at a time, so this stops the one that is in flight.
+        The content of assistant messages comes from the store. Messages that the page lacks move to
+        ``removed_messages``. A chat has one response at a time, so this stops the one that is in flight.
 
         Args:
             chat_id: The chat ID.
@@ -83,17 +116,24 @@ class UIMessageStreams(ChatBackend):
             generate: A function that takes the stored messages and returns UI message chunks: mappings, pydantic models
                 or SSE text. See ``ui_message_chunks``. It continues if the page disconnects.
             tenant: The owner of the chat.
+            client_tools: The names of the tools whose results a page may supply.
             read_url: Only for ``@durable-streams/aisdk-transport``: the base URL at which pages read streams, such as
                 ``https://example.com/v1/stream`` or the mount point of a ``ReadProxy``.
 
         Returns:
             The UI message stream, or with ``read_url`` its URL in the ``Location`` header. The status is 409 if the
-            request conflicts with a change from another tab, and 413 if it is too large.
+            request conflicts with a change from another tab or the backend, and 413 if it or the chat is too large.
 
         Raises:
             DurableStreamError: The chat could not be read or written.
         """
-        response, message, _ = await self._start_response(chat_id, body, generate, tenant)
+        await asyncio.to_thread(validate_request, body)
+        tool_names = frozenset(client_tools)
+
+        def change(transcript: Transcript, response_id: str) -> list[Message]:
+            return apply_request(transcript, body, response_id, tool_names)
+
+        response, message, _ = await self._start_response(chat_id, change, generate, tenant)
         if read_url is not None:
             return _location_response(read_url, response)
         return _EventStreamResponse(self._follow(response, message))
@@ -115,11 +155,16 @@ class UIMessageStreams(ChatBackend):
 
         Raises:
             ModelError: The response failed, or a shutdown interrupted it.
-            ValueError: The chat ID is invalid, or ``message_id`` is repeated after a later message.
+            ValueError: The chat ID is invalid, the chat is full, or ``message_id`` is repeated after a later message.
             DurableStreamError: The chat could not be read or written, for example because a quota is exhausted.
         """
         question = {"id": message_id or uuid4().hex, "role": "user", "parts": [{"type": "text", "text": text}]}
-        response, message, writing = await self._start_response(chat_id, {"messages": [question]}, generate, tenant)
+        validate_request({"messages": [question]})
+
+        def change(transcript: Transcript, response_id: str) -> list[Message]:
+            return apply_request(transcript, {"messages": append_question(transcript, question)}, response_id, ())
+
+        response, message, writing = await self._start_response(chat_id, change, generate, tenant)
         builder = UIMessageBuilder(message)
         async with response.consume() as consumer:
             builder.feed([chunk async for chunk in consumer.iter_json()], is_last=True)
@@ -139,16 +184,14 @@ class UIMessageStreams(ChatBackend):
             tenant: The owner of the chat.
 
         Returns:
-            The JSON object ``{"messages": [...]}``. A chat that does not exist has no messages.
+            The JSON object ``{"messages": [...], "responseId": ID}``, with the ID as for ``changes_response``. A chat
+            that does not exist has no messages.
 
         Raises:
             DurableStreamError: The chat could not be read.
         """
         chat = await self._read_chat(chat_id, tenant)
-        messages = repair_surrogates(chat.messages)
-        if chat.is_streaming:  # With an unfinished tool call, the page would add the replay to the message.
-            messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_unfinished_tool(part)]
-        return JSONResponse({"messages": messages}, headers=NO_STORE)
+        return Response(await asyncio.to_thread(_encode_history, chat), 200, NO_STORE, "application/json")
 
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Read a chat.
@@ -164,7 +207,59 @@ class UIMessageStreams(ChatBackend):
             ValueError: The chat ID is invalid.
             DurableStreamError: The chat could not be read.
         """
-        return repair_surrogates((await self._read_chat(chat_id, tenant)).messages)
+        chat = await self._read_chat(chat_id, tenant)
+        return await asyncio.to_thread(copy_messages, chat.transcript.messages)
+
+    async def removed_messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
+        """Read the messages and versions that a page or the backend has removed or replaced.
+
+        Args:
+            chat_id: The chat ID.
+            tenant: The owner of the chat.
+
+        Returns:
+            ``UIMessage`` objects in the order of their removal, except that the versions of a message are adjacent.
+            ``update_messages`` can restore them.
+
+        Raises:
+            ValueError: The chat ID is invalid.
+            DurableStreamError: The chat could not be read.
+        """
+        chat = await self._read_chat(chat_id, tenant)
+        return await asyncio.to_thread(lambda: copy_messages(chat.transcript.removed_messages))
+
+    async def update_messages(
+        self, chat_id: str, update: Callable[[list[dict[str, Any]]], list[dict[str, Any]]], *, tenant: str
+    ) -> None:
+        """Add, replace or remove messages atomically, for example for a greeting, an import or moderation.
+
+        A change stops the response in flight. Pages cannot bring back what it removes or replaces.
+
+        Args:
+            chat_id: The chat ID. The chat is created if it does not exist.
+            update: A function that takes the chat's ``UIMessage`` objects and returns the new list. It may modify its
+                argument, and is called again if the chat changes meanwhile.
+            tenant: The owner of the chat.
+
+        Raises:
+            ValueError: The chat ID or a message is invalid, or other changes have preceded each of 20 attempts.
+            TooLargeError: The new and changed messages exceed the server's ``max-append-bytes``.
+            DurableStreamError: The chat could not be read or written.
+        """
+        chat = await self._read_chat(chat_id, tenant)
+        for _ in range(MAX_SEND_ATTEMPTS):
+            update_id = uuid4().hex
+            old_messages = chat.transcript.messages
+            updated = update(await asyncio.to_thread(copy_messages, old_messages))
+            messages = await asyncio.to_thread(apply_update, chat.transcript, updated, update_id)
+            if is_same(messages, old_messages):
+                return
+            record = await asyncio.to_thread(chat.encode, messages, update_id, is_update=True)
+            if await self._prepare_commit(chat) and await chat.commit(record, update_id):
+                await self._finish_commit(chat, old_messages)
+                return
+            await chat.refresh()
+        raise RequestError(f"cannot update chat {chat_id!r}: it keeps changing; try again", HTTPStatus.CONFLICT)
 
     @route
     async def resume_response(
@@ -183,35 +278,27 @@ class UIMessageStreams(ChatBackend):
                 call's ``approval.approved`` and ``approval.reason``.
 
         Returns:
-            A response like that of ``send_response``, or status 204 if the chat has no messages.
+            A response like that of ``send_response``, or status 204 unless the last message is an assistant's.
 
         Raises:
             DurableStreamError: The chat could not be read.
         """
         chat = await self._read_chat(chat_id, tenant)
-        if not chat.messages:
+        messages = chat.transcript.messages
+        if not messages or messages[-1]["role"] != "assistant":
             return Response(None, 204, NO_STORE)
-        response, message = chat.response(chat.response_ids[-1]), chat.logged[-1]
-        if chat.terminal is not None:
-            replay = [*replay_chunks(chat.messages[-1], sdk_version), chat.terminal]
-            if read_url is None:
-                return Response(_encode_events(replay) + _DONE_EVENT, 200, SSE_HEADERS, "text/event-stream")
-            # All loads of the page share one stream.
-            response = chat.response(uuid5(UUID(chat.response_ids[-1]), str(sdk_version)).hex)
-            await response.create(
-                ttl_s=REPLAY_TTL_S, body=encode_chunks(replay), closed=True, timeout_s=WRITE_TIMEOUT_S
-            )
-            return _location_response(read_url, response)
+        response_id = chat.transcript.response_ids[-1]
+        message = chat.transcript.extended_message
+        if message is None or not chat.is_streaming:
+            return await self._replay_last_message(chat, read_url, sdk_version)
+        response = chat.response(response_id)
         replay = list(replay_chunks(message, sdk_version))
         if read_url is None:
             return _EventStreamResponse(self._follow(response, message, replay))
         if not message["parts"]:
             return _location_response(read_url, response)
         # The official transport reads only one stream, and that of a continuation lacks the message's earlier parts.
-        copy_id = uuid4().hex
-        copy = await self._create_response(chat.response(copy_id), replay, REPLAY_TTL_S)
-        sink = _UIMessageSink(copy.producer(config=self._producer_config), is_copy=True)
-        self._start_writing(copy.path, copy_id, lambda: self._follow(response, message), sink)
+        copy = await self._start_copy(chat, message, lambda: self._follow(response, message, replay))
         return _location_response(read_url, copy)
 
     @route
@@ -234,15 +321,15 @@ class UIMessageStreams(ChatBackend):
 
     @route
     async def changes_response(self, chat_id: str, after: str, *, tenant: str) -> Response:
-        """Wait up to 15 seconds for a chat's next response. The JavaScript function ``syncChat`` polls this route.
+        """Wait up to 15 seconds for a chat's next change. The JavaScript function ``syncChat`` polls this route.
 
         Args:
             chat_id: The chat ID.
-            after: The ID of the newest response that the page has, or an empty string.
+            after: The ID of the newest response or update that the page has, or an empty string.
             tenant: The owner of the chat.
 
         Returns:
-            The JSON object ``{"responseId": ID}`` with the newest response's ID, which is empty if there is none.
+            The JSON object ``{"responseId": ID}`` with the ID of the newest response or update, or an empty string.
 
         Raises:
             DurableStreamError: The chat could not be read.
@@ -253,8 +340,10 @@ class UIMessageStreams(ChatBackend):
                 async for record in consumer.iter_json():
                     if (newest := record["responseId"]) != after:
                         break
-                    if self._ttl_s is not None:  # This read has renewed the log, which must not outlive the response.
-                        await chat.response(newest).read(NOW)
+                    if self._ttl_s is not None:  # This read has renewed the log, which must not outlive its responses.
+                        for response_id in (newest, *record["retained"]):
+                            with suppress(StreamNotFoundError):  # An update has no response.
+                                await chat.response(response_id).read(NOW)
         except TimeoutError:
             pass
         except StreamNotFoundError:
@@ -275,42 +364,77 @@ class UIMessageStreams(ChatBackend):
         self._notify_stopped(chat.response(response_id).path, response_id)
 
     async def _start_response(
-        self, chat_id: str, body: Any, generate: Generate, tenant: str
+        self, chat_id: str, change: Callable[[Transcript, str], list[Message]], generate: Generate, tenant: str
     ) -> tuple[Stream, Message, "asyncio.Task[Offset]"]:
-        """Store a request. Return the response's stream, the message that it extends, and the task that writes it."""
-        validate_request(body)
-        chat = await self._read_chat(chat_id, tenant)
-        old_title = _title(chat.messages)
-        messages, response_id, response = await self._commit_request(chat, body)
-        sink = _UIMessageSink(response.producer(config=self._producer_config))
-        writing = self._start_writing(response.path, response_id, lambda: generate(model_messages(messages)), sink)
-        if _title(chat.logged) != old_title:
-            await self._set_title(chat.stream, _title(chat.logged))
-        await chat.delete_old_responses()
-        return response, messages[-1], writing
+        """Store a request. Return the response's stream, the message that it extends, and the task that writes it.
 
-    async def _commit_request(self, chat: UIChatLog, body: Chunk) -> tuple[list[Message], str, Stream]:
-        """Append a request to the log. Return the new messages, and the ID and the stream of the response."""
+        ``change`` takes the stored chat and the ID of the response, and returns the new conversation.
+        """
+        chat = await self._read_chat(chat_id, tenant)
+
+        def plan(response_id: str) -> tuple[Message, list[Message], bytes]:
+            messages = change(chat.transcript, response_id)
+            return messages[-1], model_messages(messages), chat.encode(messages, response_id, is_update=False)
+
         for _ in range(MAX_SEND_ATTEMPTS):
             response_id = uuid4().hex
+            old_messages = chat.transcript.messages
             # This comes first, so that a rejected request stops and creates nothing.
-            messages = apply_request(chat.messages, chat.used_ids, body, response_id)
-            if not chat.exists:
-                await self._create_chat(chat.stream)
-            elif chat.is_streaming:
-                await self._stop(chat, chat.response_ids[-1])
-            else:
+            message, prompt, record = await asyncio.to_thread(plan, response_id)
+            if await self._prepare_commit(chat):
                 # The lease starts before the log refers to the response, so that no crash leaves it open forever.
-                chunks = [start_chunk(messages[-1])]
-                response = await self._create_response(chat.response(response_id), chunks, self._ttl_s)
-                if await chat.commit(messages, response_id):
-                    return messages, response_id, response
+                response = await self._create_response(chat.response(response_id), message, self._ttl_s)
+                if await chat.commit(record, response_id):
+                    break
             await chat.refresh()
-        raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
+        else:
+            raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
+        sink = _UIMessageSink(response.producer(config=self._producer_config))
+        writing = self._start_writing(response.path, response_id, lambda: generate(prompt), sink)
+        await self._finish_commit(chat, old_messages)
+        return response, message, writing
 
-    async def _create_response(self, stream: Stream, chunks: Sequence[Chunk], ttl_s: int | None) -> Stream:
+    async def _prepare_commit(self, chat: UIChatLog) -> bool:
+        """Create the log, or stop the response in flight. Return True if neither was needed."""
+        if not chat.exists:
+            await self._create_chat(chat.stream)
+            return False
+        if chat.is_streaming:
+            await self._stop(chat, chat.transcript.response_ids[-1])
+            return False
+        return True
+
+    async def _finish_commit(self, chat: UIChatLog, old_messages: list[Message]) -> None:
+        title = _title(chat.transcript.messages)
+        if title != _title(old_messages):
+            await self._set_title(chat.stream, title)
+        await chat.delete_old_responses()
+
+    async def _replay_last_message(self, chat: UIChatLog, read_url: str | None, sdk_version: int) -> Response:
+        message = chat.transcript.messages[-1]
+        replay = [*replay_chunks(message, sdk_version), chat.terminal or {"type": "finish"}]
+        events = await asyncio.to_thread(_encode_events, replay)
+        if read_url is None:
+            return Response(events + _DONE_EVENT, 200, SSE_HEADERS, "text/event-stream")
+        if len(events) > MAX_COPIED_BYTES:
+            return _location_response(read_url, await self._start_copy(chat, message, lambda: _iterate(replay)))
+        # All loads of the page share one stream.
+        shared = chat.response(uuid5(UUID(chat.transcript.response_ids[-1]), str(sdk_version)).hex)
+        await shared.create(ttl_s=REPLAY_TTL_S, body=encode_chunks(replay), closed=True, timeout_s=WRITE_TIMEOUT_S)
+        return _location_response(read_url, shared)
+
+    async def _start_copy(self, chat: UIChatLog, message: Message, open_source: OpenSource) -> Stream:
+        """Write a replay to a temporary stream in the background, and return that stream."""
+        copy_id = uuid4().hex
+        copy = await self._create_response(chat.response(copy_id), message, REPLAY_TTL_S)
+        sink = _UIMessageSink(copy.producer(config=self._producer_config), is_copy=True)
+        self._start_writing(copy.path, copy_id, open_source, sink)
+        return copy
+
+    async def _create_response(self, stream: Stream, message: Message, ttl_s: int | None) -> Stream:
         lease = WriterLease(self._lease_duration_s, encode_chunks(end_chunks(error_chunk(self._format_expiry()))))
-        await stream.create(ttl_s=ttl_s, body=encode_chunks(chunks), lease=lease, timeout_s=WRITE_TIMEOUT_S)
+        body = encode_chunks([start_chunk(message)])
+        await stream.create(ttl_s=ttl_s, body=body, lease=lease, timeout_s=WRITE_TIMEOUT_S)
         return stream
 
     async def _follow(
@@ -354,6 +478,7 @@ class _UIMessageSink:
         self._writer = ChunkWriter(producer)
         self._is_copy = is_copy
         """Whether the source is a stored response, which already has the chunks that precede its terminal chunk."""
+        self._size_bytes = 0
         self._terminal: Chunk = {"type": "finish"}
         """The source's last chunk. It is written with the close, so that the lease's error cannot follow it."""
 
@@ -362,6 +487,9 @@ class _UIMessageSink:
         # pydantic-ai emits `done` for the SSE marker `[DONE]`. It also continues after an error, where pages stop.
         if kind == "done" or self._terminal["type"] != "finish":
             return
+        if not self._is_copy:
+            self._check_limits(chunk)
+            chunk = _protect_metadata(chunk)
         if kind in TERMINAL_STATUSES:
             self._terminal = {name: value for name, value in chunk.items() if name != "messageMetadata"}
         elif kind != "start":  # The stream already has a start chunk, with the ID of the stored message.
@@ -383,12 +511,53 @@ class _UIMessageSink:
     async def stop(self) -> Offset:
         return await self._close(end_chunks(ABORT_CHUNK))
 
+    def _check_limits(self, chunk: Chunk) -> None:
+        if chunk.keys() == {"type", "id", "delta"} and isinstance(delta := chunk["delta"], str):
+            self._size_bytes += len(delta)  # Serializing each token would be too slow.
+        elif exceeds_depth(dict(chunk), MAX_CHUNK_DEPTH):
+            raise ValueError(f"a {chunk.get('type')!r} chunk is nested more than {MAX_CHUNK_DEPTH} levels deep")
+        else:
+            self._size_bytes += len(encode_chunk(chunk))
+        if self._size_bytes > MAX_RESPONSE_BYTES:
+            raise ValueError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes; refer to large files by URL")
+
     async def _close(self, chunks: Sequence[Chunk]) -> Offset:
         return (await self.producer.close_stream(*map(encode_chunk, chunks))).next_offset
 
 
+def _protect_metadata(chunk: Chunk) -> Chunk:
+    """Return a chunk of the source without the metadata that would overwrite a message's reserved fields."""
+    metadata = chunk.get("messageMetadata")
+    if metadata is None:
+        return chunk
+    allowed = {}
+    if isinstance(metadata, dict):
+        allowed = {name: value for name, value in metadata.items() if name not in RESERVED_METADATA}
+    if allowed != metadata:
+        log.warning(
+            "ignored message metadata that is not an object or has a reserved name",
+            extra={"fields": {"reserved": RESERVED_METADATA}},
+        )
+    return {**chunk, "messageMetadata": allowed}
+
+
+async def _iterate(chunks: Sequence[Chunk]) -> AsyncGenerator[Chunk, None]:
+    for chunk in chunks:
+        yield chunk
+
+
 def _title(messages: list[Message]) -> str:
-    return " ".join(part["text"] for first in messages[:1] for part in first["parts"] if part["type"] == "text")
+    parts: list[Chunk] = next((message["parts"] for message in messages if message["role"] == "user"), [])
+    return " ".join(part["text"] for part in parts if part["type"] == "text")
+
+
+def _encode_history(chat: UIChatLog) -> bytes:
+    messages = copy_messages(chat.transcript.messages)
+    if chat.is_streaming:  # With an unfinished tool call, the page would add the replay to the message.
+        messages[-1]["parts"] = [part for part in messages[-1]["parts"] if not is_unfinished_tool(part)]
+    response_ids = chat.transcript.response_ids
+    response_id = response_ids[-1] if response_ids else ""
+    return b'{"messages":%b,"responseId":"%b"}' % (encode_chunks(messages), response_id.encode())
 
 
 def _encode_events(chunks: Sequence[Chunk]) -> bytes:

@@ -48,6 +48,10 @@ async def play(items: list[Any], ending: str) -> AsyncIterator[Any]:
         yield item
 
 
+def text_of(message: Any) -> str:
+    return "".join(part.get("text", "") for part in message["parts"])
+
+
 def question_of(messages: list[Any]) -> str:
     return next((message["parts"][0]["text"] for message in reversed(messages) if message["role"] == "user"), "")
 
@@ -112,12 +116,24 @@ async def main(target: str, read_url: str, key: str) -> None:
     @app.post("/api/chat")
     async def send(request: Request) -> Response:
         body = await request.json()
-        generate = generate_with_pydantic_ai if request.headers["x-model"] == "pydantic-ai" else generate_scripted
         if " dies " not in question_of(body["messages"]):
-            return await chats.send_response(body["id"], body, generate, **options(request))
+            return await send_and_report_prompt(chats, request, body)
         async with Client(target, token=token) as dying_client:  # Once closed, it is as silent as a dead process.
             dying = UIMessageStreams(dying_client, lease_duration_s=1, format_error=lambda _: "scripted death")
-            return await dying.send_response(body["id"], body, generate, **options(request))
+            return await send_and_report_prompt(dying, request, body)
+
+    async def send_and_report_prompt(helper: UIMessageStreams, request: Request, body: Any) -> Response:
+        model = generate_with_pydantic_ai if request.headers["x-model"] == "pydantic-ai" else generate_scripted
+        prompts = asyncio.Queue[Any]()
+
+        def generate(messages: list[Any]) -> AsyncIterator[Any]:
+            prompts.put_nowait([{"id": message["id"], "text": text_of(message)} for message in messages])
+            return model(messages)
+
+        response = await helper.send_response(body["id"], body, generate, client_tools=["client_tool"], **options(request))
+        if response.status_code == 200:
+            response.headers["x-prompt"] = json.dumps(await prompts.get())
+        return response
 
     @app.get("/api/chat/{chat_id}")
     async def history(chat_id: str) -> Response:
@@ -138,6 +154,15 @@ async def main(target: str, read_url: str, key: str) -> None:
     @app.get("/api/chat/{chat_id}/messages")
     async def messages(chat_id: str) -> Response:
         return Response(json.dumps(await chats.messages(chat_id, tenant=TENANT)))
+
+    @app.get("/api/chat/{chat_id}/removed")
+    async def removed(chat_id: str) -> Response:
+        return Response(json.dumps(await chats.removed_messages(chat_id, tenant=TENANT)))
+
+    @app.put("/api/chat/{chat_id}/messages")
+    async def replace(chat_id: str, request: Request) -> None:
+        messages = await request.json()
+        await chats.update_messages(chat_id, lambda _: messages, tenant=TENANT)
 
     @app.get("/token")
     async def mint_token(ttl_s: int) -> Response:

@@ -22,7 +22,16 @@ async function token() {
 globalThis.fetch = connect({ url: config.readUrl, token }).fetch
 
 export const storedMessages = async (id) => (await callBackend(`/api/chat/${id}/messages`)).json()
+export const removedMessages = async (id) => (await callBackend(`/api/chat/${id}/removed`)).json()
+export const textOf = (message) => message?.parts.map((part) => part.text ?? "").join("")
+export const withText = (message, text) => ({ ...message, parts: [{ type: "text", text }] })
 export const statusOf = (messages) => messages.at(-1)?.metadata?.responseStatus
+
+/** Replace the messages of a chat, as the backend's own code would. */
+export async function updateMessages(id, messages) {
+  const response = await callBackend(`/api/chat/${id}/messages`, { method: "PUT", body: JSON.stringify(messages) })
+  assert.equal(response.status, 200)
+}
 
 export async function stopResponse(id, message) {
   const url = `/api/chat/${id}/stop?response_id=${message.metadata.responseId}`
@@ -43,24 +52,48 @@ export async function eventually(check) {
 export class Page {
   errors = []
   executedCalls = []
-  /** Receives the body and the status of each send request. */
+  /** The IDs of all messages that the page has ever had. */
+  shownIds = new Set()
+  /** A promise that holds back the responses to `syncChat`. */
+  connected
+  /** The number of histories that `syncChat` has received. */
+  loadCount = 0
+  /** What the network loses of the next send request that ends with a user message: "request" or "response". */
+  nextLoss
+  /** Receives the body, the status, the model's prompt and the start time of each send request. */
   onSent = () => {}
 
   constructor({ id, version, transport = "default", model = "scripted", isPassive = false }) {
     const ai = version === 6 ? ai6 : ai7
+    const { shownIds } = this
+    let messages = []
     const state = {
       status: "ready",
-      messages: [],
+      get messages() {
+        return messages
+      },
+      set messages(value) {
+        messages = value
+        for (const message of value) shownIds.add(message.id)
+      },
       pushMessage: (message) => (state.messages = [...state.messages, structuredClone(message)]),
       replaceMessage: (index, message) => (state.messages = state.messages.with(index, structuredClone(message))),
       snapshot: (value) => structuredClone(value),
     }
     const fetch = async (path, init) => {
       const headers = { ...init.headers, "x-version": version, "x-transport": transport, "x-model": model }
+      if (!init.body) return callBackend(path, { ...init, headers })
+      const body = JSON.parse(init.body)
+      const startedAt = performance.now()
+      const loss = body.messages.at(-1).role === "user" ? this.nextLoss : undefined
+      if (loss) this.nextLoss = undefined
       // A send request is never aborted before its headers, so that the test knows its outcome.
-      const response = await callBackend(path, { ...init, headers, signal: init.body ? undefined : init.signal })
-      if (init.body) this.onSent(JSON.parse(init.body), response.status)
-      return response
+      const response = loss === "request" ? undefined : await callBackend(path, { ...init, headers, signal: undefined })
+      const prompt = JSON.parse(response?.headers.get("x-prompt") ?? "null")
+      this.onSent({ body, status: response?.status, prompt, startedAt })
+      if (!loss) return response
+      await response?.body.cancel()
+      throw new Error("scripted loss")
     }
     this.version = version
     this.isPassive = isPassive
@@ -90,7 +123,14 @@ export class Page {
   }
 
   sync() {
-    this.endSync = syncChat(this.chat, { fetch: callBackend, onRetry: () => {} })
+    const fetch = async (path, init) => {
+      const response = await callBackend(path, init)
+      const text = await response.text()
+      await this.connected
+      if (path.endsWith(this.chat.id)) this.loadCount++
+      return new Response(text || null, { status: response.status })
+    }
+    this.endSync = syncChat(this.chat, { fetch, onRetry: () => {} })
     return this
   }
 

@@ -1,6 +1,7 @@
 // Runs one of the scenarios that random sequences reach too rarely, or not at all.
 import assert from "node:assert/strict"
-import { assertFreshLoadShows, config, eventually, Page, statusOf, stopResponse, storedMessages, tokens } from "./page.mjs"
+import { assertFreshLoadShows, config, eventually, Page, statusOf, stopResponse, storedMessages } from "./page.mjs"
+import { textOf, tokens, updateMessages, withText } from "./page.mjs"
 
 const TRANSPORTS = ["default", "direct", "proxied"]
 const VARIANTS = [6, 7].flatMap((version) => TRANSPORTS.map((transport) => ({ version, transport })))
@@ -26,14 +27,17 @@ const scenarios = {
       const open = () => new Page({ ...options, isPassive: true }).load()
       const sender = await open()
       const { chat } = sender
-      async function check(request) {
+      async function check(request, replaced = []) {
         const [early, late] = [await open(), await open()]
         const sent = request()
         await eventually(async () => assert.notDeepEqual(await storedMessages(chat.id), early.chat.messages))
         const halfway = await open()
         await Promise.all([sent, early.chat.resumeStream()])
         for (const page of [halfway, late]) await page.chat.resumeStream()
-        for (const page of [sender, early, halfway, late]) page.assertShows(await storedMessages(chat.id))
+        const stored = await storedMessages(chat.id)
+        for (const page of [sender, halfway]) page.assertShows(stored)
+        // A stream cannot remove a message from a page.
+        for (const page of [early, late]) page.assertShows(stored.toSpliced(-1, 0, ...replaced))
         return [early, halfway, late].flatMap((page) => page.executedCalls)
       }
       await chat.sendMessage({ text: "client_tool slow 0" })
@@ -42,7 +46,7 @@ const scenarios = {
       await chat.sendMessage({ text: "approved_tool slow 0" })
       await chat.addToolApprovalResponse({ id: sender.pendingApproval, approved: true })
       assert.deepEqual(await check(chat.sendMessage), [])
-      await check(chat.regenerate)
+      await check(chat.regenerate, (await storedMessages(chat.id)).slice(-1))
     }
   },
 
@@ -58,19 +62,56 @@ const scenarios = {
     }
   },
 
-  async synced_page_edits_only_what_it_shows() {
+  async synced_page_removes_only_what_it_has_shown() {
     const options = newChat()
-    const { chat } = new Page(options).sync()
-    for (const text of ["text ends 0", "text ends 1"]) await new Page(options).chat.sendMessage({ text })
-    const showsBothTurns = () => assert.deepEqual([chat.messages.length, statusOf(chat.messages)], [4, "finished"])
+    const page = new Page(options).sync()
+    const { chat } = page
+    await chat.sendMessage({ text: "text ends 0" })
+    let reconnect
+    page.connected = new Promise((resolve) => (reconnect = resolve))
+    await (await new Page(options).load()).chat.sendMessage({ text: "text ends 1" })
     const edit = () => chat.sendMessage({ text: "text ends 2", messageId: chat.messages[0].id })
-    await eventually(showsBothTurns)
-    chat.messages = chat.messages.slice(0, 2) // The state before the second turn has reached the page.
     await edit()
     assert.match(chat.error.message, /changed in another tab/)
-    await eventually(showsBothTurns)
+    await chat.sendMessage({ text: "text ends 3" })
+    assert.match(chat.error.message, /changed in another tab/)
+    reconnect()
+    await eventually(() => assert.equal(chat.messages.length, 5))
+    await chat.regenerate()
+    assert.equal((await storedMessages(options.id)).length, 6)
     await edit()
     assert.equal((await storedMessages(options.id)).length, 2)
+  },
+
+  async synced_page_keeps_local_change() {
+    const page = new Page(newChat()).sync()
+    const { chat } = page
+    for (const text of ["text ends 0", "text ends 1"]) await chat.sendMessage({ text })
+    chat.messages = chat.messages.slice(0, 2)
+    const loadCount = page.loadCount
+    await eventually(() => assert.ok(page.loadCount > loadCount))
+    await chat.sendMessage({ text: "text ends 2" })
+    const texts = (await storedMessages(chat.id)).map(textOf)
+    assert.deepEqual(texts, ["text ends 0", "Answer to text ends 0", "text ends 2", "Answer to text ends 2"])
+  },
+
+  async pages_follow_backend_updates() {
+    for (const options of VARIANTS.map(newChat)) {
+      const synced = new Page(options).sync()
+      await updateMessages(options.id, [withText({ id: "greeting", role: "assistant" }, "Hello")])
+      await eventually(() => assert.equal(textOf(synced.chat.lastMessage), "Hello"))
+      const stock = await new Page(options).load()
+      await stock.chat.resumeStream()
+      await stock.chat.sendMessage({ text: "text ends 0" })
+      const [greeting, question] = await storedMessages(options.id)
+      await updateMessages(options.id, [greeting, withText(question, "[removed]")])
+      await stock.chat.sendMessage({ text: "text ends 1" })
+      assert.match(stock.chat.error.message, /removed or replaced/)
+      await eventually(() => assert.deepEqual(synced.chat.messages.map(textOf), ["Hello", "[removed]"]))
+      await synced.chat.sendMessage({ text: "text ends 2" })
+      assert.equal((await storedMessages(options.id)).length, 4)
+      synced.close()
+    }
   },
 
   async stop_before_headers() {

@@ -3,8 +3,12 @@ import assert from "node:assert/strict"
 import { createHash } from "node:crypto"
 import { setTimeout as sleep } from "node:timers/promises"
 import { assertFreshLoadShows, config, eventually, Page, statusOf, stopResponse, storedMessages } from "./page.mjs"
+import { removedMessages, textOf, withText } from "./page.mjs"
 
 const ACTIONS = ["send", "send", "sendInBothTabs", "edit", "regenerate", "stop", "approve", "reload", "settle"]
+ACTIONS.push("setMessages", "setMessages", "setMessages")
+const CHANGES = ["truncate", "remove", "rewrite", "forge", "clear", "switchBranch", "switchBranch"]
+const LOSSES = [undefined, undefined, undefined, undefined, "request", "response"]
 const KINDS = ["text", "client_tool", "approved_tool"]
 const ENDINGS = ["ends", "ends", "ends", "ends", "slow", "slow", "slow", "hangs", "hangs", "fails", "dies"]
 const EXPECTED_ERROR = /scripted|changed in another tab|newest message/
@@ -12,14 +16,16 @@ const ACTION_COUNT = 8
 const counts = {}
 const count = (name) => (counts[name] = (counts[name] ?? 0) + 1)
 const questions = (messages) => messages.filter((message) => message.role === "user")
-const textOf = (message) => message?.parts[0].text
+const questionTexts = (messages) => questions(messages).map(textOf)
 
 class Sequence {
   trace = []
   tabs = []
   allPages = []
-  /** The texts of the accepted user messages that no user has removed, by ID. */
-  expected = new Map()
+  /** The requests that the backend has accepted. */
+  accepted = []
+  /** Whether an answer may follow another question than its own. */
+  isRearranged = false
   draws = 0
 
   constructor(seed) {
@@ -62,14 +68,16 @@ class Sequence {
     this.tabs[tab]?.close()
     const page = (this.tabs[tab] = new Page(this.options))
     this.allPages.push(page)
-    page.onSent = ({ messages }, status) => {
+    page.branches = []
+    page.onSent = ({ body: { messages, trigger }, status, prompt, startedAt }) => {
       const last = messages.at(-1)
-      this.trace.push(`  ${status} in tab ${tab} for ${last.role === "user" ? textOf(last) : "a continuation"}`)
-      count(`${status} for ${last.role} messages`)
+      if (status === 200) this.accepted.push({ page, messages, prompt, startedAt, endedAt: performance.now() })
+      this.trace.push(`  ${status ?? "lost"} in tab ${tab} for ${last.role === "user" ? textOf(last) : "a continuation"}`)
+      count(`${status ?? "lost"} for ${last.role} messages`)
       // A stock page learns of another tab's change, or recovers from a broken connection, only when it reloads.
       for (const other of this.tabs) other.isStale ||= other !== page && status === 200
       page.isStale ||= status !== 200 || textOf(questions(messages).at(-1))?.includes("dies")
-      if (last.role === "user") page.reportStatus(status)
+      if (last.role === "user" || trigger === "regenerate-message") page.reportStatus(status)
     }
     if (this.mode === "stock") page.resumed = (await page.load()).chat.resumeStream().then(() => delete page.resumed)
     else page.sync()
@@ -86,19 +94,32 @@ class Sequence {
     return page
   }
 
-  submit(page, request) {
-    return new Promise((resolve, reject) => {
-      page.reportStatus = resolve
-      request().catch(reject)
-    })
+  /** Make a request, and retry it as a user would if it is lost or refused. */
+  async submit(tab, request) {
+    const page = this.tabs[tab]
+    const attempt = (send) =>
+      new Promise((resolve, reject) => {
+        page.reportStatus = resolve
+        send().catch(reject)
+      })
+    const loss = (page.nextLoss = this.pick(LOSSES))
+    let status = await attempt(request)
+    let hasFailed = status !== 200 || (loss && !page.nextLoss)
+    page.nextLoss = undefined
+    while (hasFailed) {
+      assert.ok([undefined, 200].includes(status) || (status === 409 && this.mode !== "stock"), `status ${status}`)
+      await sleep(100)
+      if (page.chat.lastMessage?.role !== "user") return // `syncChat` has loaded a newer conversation.
+      count("retries")
+      status = await attempt(this.pick([() => page.chat.regenerate(), () => page.chat.sendMessage()]))
+      hasFailed = status !== 200
+    }
   }
 
   async send(tab) {
     const text = this.nextText()
-    const page = await this.prepare(tab)
-    const message = { id: crypto.randomUUID(), parts: [{ type: "text", text }] }
-    assert.equal(await this.submit(page, () => page.chat.sendMessage(message)), 200)
-    this.expected.set(message.id, text)
+    const { chat } = await this.prepare(tab)
+    await this.submit(tab, () => chat.sendMessage({ parts: [{ type: "text", text }] }))
   }
 
   async sendInBothTabs() {
@@ -114,22 +135,53 @@ class Sequence {
   }
 
   async rewind(tab, text) {
-    const stored = await storedMessages(this.options.id)
-    const page = await this.prepare(tab)
-    const { chat, isStale } = page
+    const { chat, branches } = await this.prepare(tab)
     const target = this.pick(text ? questions(chat.messages) : chat.messages)
     const messageId = this.pick([true, false]) && !text && target === chat.lastMessage ? undefined : target?.id
     const previous = chat.messages[chat.messages.indexOf(target) - 1]
     if (!target || (target.role === "assistant" && previous?.role !== "user")) return
-    // A request may remove only what its page shows, unless a stock page names the message to go back to.
-    const basis = this.mode === "stock" && messageId ? stored : chat.messages
-    const removed = questions(basis.slice(basis.findIndex(({ id }) => id === target.id) + (text ? 0 : 1)))
-    const request = () => (text ? chat.sendMessage({ text, messageId }) : chat.regenerate({ messageId }))
-    const status = await this.submit(page, request)
-    if (status !== 200) return assert.ok(status === 409 && (isStale || this.mode !== "stock"), `status ${status}`)
+    branches.push(chat.messages)
     count(text ? "edits" : "regenerations")
-    for (const question of removed) this.expected.delete(question.id)
-    if (text) this.expected.set(messageId, text)
+    await this.submit(tab, () => (text ? chat.sendMessage({ text, messageId }) : chat.regenerate({ messageId })))
+  }
+
+  async setMessages(tab) {
+    const page = await this.prepare(tab)
+    const { chat, branches } = page
+    branches.push(chat.messages)
+    for (let remaining = this.pick([1, 1, 2]); remaining > 0; remaining--) {
+      const change = this.pick(CHANGES)
+      this.trace.push(`  ${change}`)
+      count(change)
+      // A stock page keeps a forged or outdated copy of an assistant message until it reloads.
+      if (["forge", "switchBranch"].includes(change)) page.isStale = true
+      chat.messages = this.change(change, chat.messages, branches)
+    }
+    await sleep(this.pick([0, 0, 150]))
+    const canRegenerate = questions(chat.messages.slice(-2)).length > 0
+    if (canRegenerate && this.pick([true, false])) await this.submit(tab, () => chat.regenerate())
+    else await this.send(tab)
+  }
+
+  change(change, messages, branches) {
+    const target = this.pick(messages)
+    const replace = (role, text) =>
+      messages.map((old) => (old === target && old.role === role ? withText(old, text) : old))
+    if (["remove", "rewrite"].includes(change)) this.isRearranged = true
+    switch (change) {
+      case "truncate":
+        return messages.slice(0, messages.indexOf(target))
+      case "remove":
+        return messages.filter((message) => message !== target)
+      case "rewrite":
+        return replace("user", this.nextText())
+      case "forge":
+        return replace("assistant", "forged")
+      case "clear":
+        return []
+      case "switchBranch":
+        return this.pick(branches)
+    }
   }
 
   async stop(tab) {
@@ -161,13 +213,52 @@ class Sequence {
       return messages
     })
     for (const _ of current()) count(`comparisons of open ${this.mode} pages`)
-    assert.deepEqual(questions(stored).map(textOf).sort(), [...this.expected.values()].sort())
+    const requests = [...this.accepted]
+    const everything = [...stored, ...(await removedMessages(id))]
+    for (const request of requests) {
+      assertPromptMatchesPage(request, everything)
+      this.assertNothingIsLost(request, stored, everything)
+      this.isRearranged ||= request.messages.some(({ role }, index) => role !== (index % 2 ? "assistant" : "user"))
+    }
+    // Of overlapping requests, any can be the last one that was stored.
+    const newest = requests.filter(({ endedAt }) => !requests.some(({ startedAt }) => startedAt > endedAt))
+    const conversations = newest.map(({ messages }) => questionTexts(messages).join())
+    assert.ok(conversations.includes(questionTexts(stored).join()), `${questionTexts(stored)} was not the last request`)
     for (const [index, message] of stored.entries()) {
-      assert.equal(message.role, index % 2 ? "assistant" : "user")
-      if (message.role === "assistant") assertAnswers(message, textOf(stored[index - 1]))
+      if (message.role === "assistant" && !this.isRearranged) assertAnswers(message, textOf(stored[index - 1]))
     }
     for (const error of this.allPages.flatMap((page) => page.errors)) assert.match(error, EXPECTED_ERROR)
   }
+
+  /** Check that a request's questions are recoverable, and that no synced page has removed one without showing it. */
+  assertNothingIsLost({ messages }, stored, everything) {
+    for (const question of questions(messages)) {
+      assert.ok(questionTexts(everything).includes(textOf(question)), `${textOf(question)} is lost`)
+      const hasQuestion = (list) => list.some(({ id }) => id === question.id)
+      if (this.mode === "stock" || hasQuestion(stored)) continue
+      const removers = this.accepted.filter((request) => !hasQuestion(request.messages))
+      assert.ok(removers.some(({ page }) => page.shownIds.has(question.id)), `${textOf(question)} was never shown`)
+    }
+  }
+}
+
+/** Check that the model has received the page's messages in the page's order, with the stored answers. */
+function assertPromptMatchesPage({ messages, prompt }, everything) {
+  const received = new Map(prompt.map(({ id, text }) => [id, text]))
+  // An answer without content is omitted.
+  const expected = messages.filter((message) => received.has(message.id) || !["", "forged"].includes(textOf(message)))
+  assert.deepEqual(prompt.map(({ id }) => id), expected.map(({ id }) => id))
+  for (const message of expected) {
+    const text = received.get(message.id)
+    if (message.role === "user") {
+      assert.equal(text, textOf(message))
+      continue
+    }
+    // The store can have more of an answer than the page.
+    assert.ok(textOf(message) === "forged" || text.startsWith(textOf(message)), `${text} differs from the page`)
+    assert.ok(everything.some((stored) => stored.id === message.id && textOf(stored).startsWith(text)), text)
+  }
+  count("comparisons of a prompt")
 }
 
 /** Check that no text or tool call of an answer is lost or duplicated. */

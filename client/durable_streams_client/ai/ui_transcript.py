@@ -1,0 +1,156 @@
+"""The messages of a chat of Vercel's AI SDK, and the log records that change them, without I/O.
+
+Each request of a page and each update by the backend is one record, with these fields:
+
+- ``responseId``: The ID of the record. The response to a request extends the last message. An update has no response.
+- ``isUpdate``: Whether the backend made the change.
+- ``result``: The message that the previous response has written. It is null if there is none or if it is large.
+- ``retained``: The IDs of all responses so far that were too large to copy. Readers need their streams.
+- ``messages``: The new and changed messages.
+- ``keep`` and ``ids``: The conversation keeps its first ``keep`` messages, and continues with those in ``ids``.
+
+In ``result`` and ``messages``, a part is null if the message's previous version has the same part at that position.
+"""
+
+from typing import Any
+
+from durable_streams_client.ai.chunks import Chunk, encode_chunk
+from durable_streams_client.ai.ui_messages import Message
+
+
+class Transcript:
+    """The conversation of a chat, and the messages that have left it. Callers must not modify the messages."""
+
+    def __init__(self) -> None:
+        self._ids: list[str] = []
+        self._logged: dict[str, Message] = {}
+        """The newest version of each message that the log has ever had, by ID."""
+        self._removed: dict[str, list[Message]] = {}
+        """The versions that were removed or replaced, by ID."""
+        self._revoked_ids: set[str] = set()
+        """The IDs of the messages that the backend has removed."""
+        self._revoked_versions: dict[str, list[Message]] = {}
+        """The versions that preceded a replacement by the backend, by ID."""
+        self.result: Message | None = None
+        """The last message, with what the newest response has written so far. It is None after an update."""
+        self.response_ids: list[str] = []
+        self.retained_ids: list[str] = []
+        self.ids_since_update: list[str] = []
+        """The ID of the newest update and those of all later records. It is empty if there has been no update."""
+
+    @property
+    def messages(self) -> list[Message]:
+        """The conversation."""
+        messages = [self._logged[message_id] for message_id in self._ids]
+        return messages if self.result is None else [*messages[:-1], self.result]
+
+    @property
+    def removed_messages(self) -> list[Message]:
+        """The messages and versions that are no longer in the conversation."""
+        current = {message["id"]: message for message in self.messages}
+        versions = (message for removed in self._removed.values() for message in removed)
+        return [message for message in versions if not is_same(message, current.get(message["id"]))]
+
+    @property
+    def extended_message(self) -> Message | None:
+        """The message that the newest response extends, as it was at the start. It is None after an update."""
+        if not self.response_ids or self.ids_since_update == self.response_ids[-1:]:
+            return None
+        return self._logged[self._ids[-1]]
+
+    def find(self, message_id: str) -> Message | None:
+        """Return the newest version of a message, even if it is not in the conversation."""
+        if self.result is not None and self.result["id"] == message_id:
+            return self.result
+        return self._logged.get(message_id)
+
+    def is_revoked(self, message: Message) -> bool:
+        """Return whether the backend has removed a message, or has replaced this version of it."""
+        if message["id"] in self._revoked_ids:
+            return True
+        return message != self.find(message["id"]) and message in self._revoked_versions.get(message["id"], ())
+
+    def encode(self, messages: list[Message], response_id: str, *, is_update: bool, retains_result: bool) -> bytes:
+        """Return the record that makes ``messages`` the conversation."""
+        keep = 0
+        for old, new in zip(self.messages, messages, strict=False):
+            if not is_same(old, new):
+                break
+            keep += 1
+        changed = [message for message in messages[keep:] if not is_same(message, self.find(message["id"]))]
+        record = {
+            "responseId": response_id,
+            "isUpdate": is_update,
+            "result": None,
+            "retained": self.retained_ids,
+            "messages": [_compress(message, self.find(message["id"])) for message in changed],
+            "keep": keep,
+            "ids": [message["id"] for message in messages[keep:]],
+        }
+        if retains_result:
+            record["retained"] = [*self.retained_ids, self.response_ids[-1]]
+        elif self.result is not None:
+            record["result"] = _compress(self.result, self.extended_message)
+        return encode_chunk(record)
+
+    def retains_result(self, record: Chunk) -> bool:
+        """Return whether ``result`` must be read to the end of its response before ``record`` is applied."""
+        return len(record["retained"]) > len(self.retained_ids)
+
+    def apply(self, record: Chunk) -> None:
+        """Apply the next record of the log."""
+        if result := self.result if self.retains_result(record) else record["result"]:
+            self._store(result)
+        self.result = None
+        old_messages = [self._logged[message_id] for message_id in self._ids[record["keep"] :]]
+        for message in record["messages"]:
+            self._store(message)
+        self._ids[record["keep"] :] = record["ids"]
+        self._track_removals(old_messages, set(record["ids"]), is_update=record["isUpdate"])
+        self.retained_ids = record["retained"]
+        self.response_ids.append(record["responseId"])
+        if record["isUpdate"]:
+            self.ids_since_update = [record["responseId"]]
+        elif self.ids_since_update:
+            self.ids_since_update.append(record["responseId"])
+
+    def _store(self, message: Message) -> None:
+        parts = [
+            self._logged[message["id"]]["parts"][index] if part is None else part
+            for index, part in enumerate(message["parts"])
+        ]
+        self._logged[message["id"]] = {**message, "parts": parts}
+
+    def _track_removals(self, old_messages: list[Message], new_ids: set[str], *, is_update: bool) -> None:
+        self._revoked_ids -= new_ids
+        for old in old_messages:
+            message_id = old["id"]
+            is_removed = message_id not in new_ids
+            # A request only adds to an assistant message, so the older version has nothing to recover.
+            is_replaced = self._logged[message_id] is not old and (is_update or old["role"] == "user")
+            if not (is_removed or is_replaced):
+                continue
+            versions = self._removed.setdefault(message_id, [])
+            if not any(is_same(old, version) for version in versions):
+                versions.append(old)
+            if is_update and is_removed:
+                self._revoked_ids.add(message_id)
+            if is_update:
+                self._revoked_versions[message_id] = versions.copy()
+
+
+def is_same(first: Any, second: Any) -> bool:
+    """Return whether two JSON values are equal. Unlike ``==``, this distinguishes true from 1 and false from 0."""
+    if first is second:
+        return True
+    if isinstance(first, dict) and isinstance(second, dict):
+        return first.keys() == second.keys() and all(is_same(value, second[name]) for name, value in first.items())
+    if isinstance(first, list) and isinstance(second, list):
+        return len(first) == len(second) and all(map(is_same, first, second))
+    return first == second and isinstance(first, bool) == isinstance(second, bool)
+
+
+def _compress(message: Message, previous: Message | None) -> Message:
+    old_parts = dict(enumerate(previous["parts"])) if previous else {}
+    parts = [None if is_same(part, old_parts.get(index)) else part for index, part in enumerate(message["parts"])]
+    return {**message, "parts": parts}
