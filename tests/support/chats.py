@@ -26,7 +26,8 @@ async def send(chats: Helper, chat_id: str, text: str, call_model: Callable[[lis
         return ag_ui_events(source, chat_id) if is_tanstack else ui_message_chunks(source)
 
     part = {"type": "text", "content" if is_tanstack else "text": text}
-    body = {"messages": [{"id": uuid4().hex, "role": "user", "parts": [part]}]}
+    stored = await chats.messages(chat_id, tenant=TENANT)
+    body = {"messages": [*stored, {"id": uuid4().hex, "role": "user", "parts": [part]}]}
     assert (await chats.send_response(chat_id, body, generate, tenant=TENANT)).status_code < 300
 
 

@@ -174,7 +174,7 @@ def _validate_continuation(transcript: Transcript, body: Chunk, client_tools: Co
         raise RequestError(STALE_TEXT, HTTPStatus.CONFLICT)
     _require_current(stored["metadata"]["responseStatus"] != "streaming")
     if "knownIds" not in body:  # A page sends tool results by itself, which must not remove another tab's turns.
-        _require_current(all(message["id"] != sent["id"] for message in transcript.messages[:-1]))
+        _require_current(transcript.messages[-1:] == [stored])
     if body.get("messageId") not in (None, sent["id"]):
         raise RequestError("Only the newest message can be continued.", HTTPStatus.CONFLICT)
     for part, answer in _pending_calls(stored, sent):

@@ -41,6 +41,15 @@ def say(*deltas: str) -> list[dict[str, Any]]:
     return [{"type": "text-start", "id": "0"}, *chunks, {"type": "text-end", "id": "0"}]
 
 
+def texts_of(messages: list[Any]) -> list[str]:
+    return ["".join(part.get("text", "") for part in message["parts"]) for message in messages]
+
+
+def known_ids(page: list[Any]) -> list[str]:
+    """Return the IDs that ``syncChat`` sends for a page."""
+    return [message["metadata"]["responseId"] if message["role"] == "assistant" else message["id"] for message in page]
+
+
 async def read_events(response: Any, until: str = "") -> list[Any]:
     """Read a UI message stream to its end, or until it has had a chunk of the type ``until``."""
     parser, chunks = SseParser(), []
@@ -63,7 +72,8 @@ class Chat:
             self.prompt = prompt
             return source or FakeResponse()
 
-        return await self.helper.send_response(self.id, {"messages": messages, **fields}, generate, tenant=self.tenant)
+        body = {"messages": messages, **fields}
+        return await self.helper.send_response(self.id, body, generate, tenant=self.tenant, client_tools=["locate"])
 
     async def complete(self, messages: list[Any], *chunks: Any, **fields: Any) -> list[Any]:
         """Send a request, wait for the end of its response, and return the stored messages."""
@@ -76,7 +86,17 @@ class Chat:
         return await self.helper.messages(self.id, tenant=self.tenant)
 
     async def texts(self) -> list[str]:
-        return ["".join(part.get("text", "") for part in message["parts"]) for message in await self.messages()]
+        return texts_of(await self.messages())
+
+    async def removed_texts(self) -> list[str]:
+        return texts_of(await self.helper.removed_messages(self.id, tenant=self.tenant))
+
+    async def update(self, update: Any) -> list[Any]:
+        await self.helper.update_messages(self.id, update, tenant=self.tenant)
+        return await self.messages()
+
+    async def history(self) -> Any:
+        return json.loads(bytes((await self.helper.history_response(self.id, tenant=self.tenant)).body))
 
     async def newest(self, field: str) -> Any:
         return (await self.messages())[-1]["metadata"][field]
@@ -150,7 +170,7 @@ async def test_model_sees_result_for_abandoned_tool_call(server: Server, chunks:
         sent = await chat.send([user("a")], source := FakeResponse())
         source.emit(*chunks)
         await read_events(sent, until="tool-input-start")
-        await chat.complete([user("b")])
+        await chat.complete([*await chat.messages(), user("b")])
         assert chat.prompt[1]["parts"][0]["state"] == "output-error"
         await read_events(sent)
 
@@ -169,26 +189,173 @@ async def test_page_can_approve_once_and_cannot_change_call(server: Server) -> N
         assert b"tool-input-available" not in replay
 
 
-async def test_stale_page_does_not_erase_or_restore_messages(server: Server) -> None:
+async def test_page_supplies_results_only_of_client_tools(server: Server) -> None:
+    async with open_chat(server) as chat:
+        page = await chat.complete(
+            [user("a")], TOOL_CALL, APPROVAL, {**TOOL_CALL, "toolCallId": "2", "toolName": "locate"}
+        )
+        pay, locate = page[1]["parts"]
+        pay.update(state="output-available", output={"paid": True}, approval={"id": "approval", "approved": True})
+        locate.update(state="output-available", output=None)
+        rejected = await chat.send(page)
+        assert (rejected.status_code, b"client_tools" in rejected.body) == (400, True)
+        await chat.complete([*page, user("b")])
+        assert [part["state"] for part in chat.prompt[1]["parts"]] == ["output-error", "output-available"]
+        assert "paid" not in json.dumps(await chat.messages())
+
+
+async def test_prompt_follows_edits_removals_and_branches(server: Server) -> None:
+    async with open_chat(server) as chat:
+        first = await chat.complete([user("a")], *say("A"))
+        branch = await chat.complete([*first, user("b")], *say("B"))
+        page = await chat.complete([*first, user("b", "c")], *say("C"), trigger="regenerate-message")
+        assert texts_of(chat.prompt) == list("aAc")
+        await chat.complete([*page[2:], user("d")], *say("D"))
+        assert texts_of(chat.prompt) == list("cCd")
+        await chat.complete([user("e")], *say("E"))
+        assert texts_of(chat.prompt) == ["e"]
+        branch[3]["parts"][0]["text"] = "forged"
+        await chat.complete([user("x") | {"role": "system"}, *branch, user("f")], *say("F"))
+        assert texts_of(chat.prompt) == list("aAbBf")
+        assert sorted(await chat.removed_texts()) == list("CDEcde")
+
+
+async def test_regeneration_after_assistant_message_starts_new_message(server: Server) -> None:
+    async with open_chat(server) as chat:
+        page = await chat.complete([user("a")], *say("A"))
+        await chat.complete(page, *say("B"), trigger="regenerate-message")
+        assert await chat.texts() == list("aAB")
+
+
+async def test_rejects_page_that_is_known_to_have_missed_a_turn(server: Server) -> None:
     async with open_chat(server) as chat:
         stale = await chat.complete([user("a")], *say("A"))
-        page = await chat.complete([*stale, user("b")], *say("B"))
-        known = [stale[1]["metadata"]["responseId"]]
-        assert (await chat.send(stale[:1], trigger="regenerate-message")).status_code == 409
-        assert (await chat.send([user("a", "edited")], messageId="a", knownIds=known)).status_code == 409
-        await chat.complete([*stale, user("c")], *say("C"))
-        assert await chat.texts() == list("aAbBcC")
-        await chat.complete([user("a", "e")], *say("E"), messageId="a")
-        assert (await chat.send(page[:3], messageId="b")).status_code == 409
-        await chat.complete([*page[:3], user("d")], *say("D"))
-        assert await chat.texts() == list("eEdD")
+        await chat.complete([*stale, user("b")], *say("B"))
+        for messages in (stale[:1], [user("a", "edited")], [*stale, user("c")]):
+            assert (await chat.send(messages, knownIds=known_ids(stale))).status_code == 409
+        assert (await chat.send(stale)).status_code == 409
+        assert await chat.texts() == list("aAbB")
+        await chat.complete([user("a", "edited")])
+        assert (await chat.send(stale)).status_code == 409
+        await chat.helper.delete_response(chat.id, tenant=chat.tenant)
+        assert (await chat.send([*stale, user("c")])).status_code == 409
 
 
-async def test_concurrent_sends_are_all_stored(server: Server) -> None:
+async def test_page_can_replace_its_own_answer_before_it_arrives(server: Server) -> None:
+    async with open_chat(server) as chat:
+        await chat.complete([user("a")], *say("A"), knownIds=[], answerId="answer")
+        await chat.complete([user("a"), user("b")], *say("B"), knownIds=["a", "answer"], answerId="answer")
+        assert (await chat.texts(), await chat.removed_texts()) == (list("abB"), ["A"])
+
+
+async def test_concurrent_sends_are_all_recoverable(server: Server) -> None:
     async with open_chat(server) as chat, open_chat(server, chat.tenant) as other:
         await asyncio.gather(*((chat, other)[index % 2].send([user(str(index))]) for index in range(6)))
-        assert sorted((await chat.texts())[::2]) == list("012345")
+        assert sorted("".join(await chat.texts() + await chat.removed_texts())) == list("012345")
         assert len(await chat.stream_sizes()) == 7  # The attempts that lost a race have left no streams.
+
+
+async def test_concurrent_updates_are_all_applied(server: Server) -> None:
+    async with open_chat(server) as chat:
+        await asyncio.gather(*(chat.update(lambda old, name=name: [*old, user(name)]) for name in "abcd"))
+        assert sorted(await chat.texts()) == list("abcd")
+        assert await chat.update(lambda _: []) == []
+
+
+async def test_backend_seeds_greeting(server: Server) -> None:
+    async with open_chat(server) as chat:
+        page = await chat.update(lambda _: [user("Hello") | {"role": "assistant"}])
+        assert b"Hello" in (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).body
+        await chat.complete([*page, user("a")])
+        assert texts_of(chat.prompt) == ["Hello", "a"]
+
+
+async def test_stale_page_cannot_undo_moderation(server: Server) -> None:
+    async with open_chat(server) as chat:
+        stale = await chat.complete([user("a")], *say("A"))
+        stale = await chat.complete([*stale, user("b")], *say("B"))
+        page = await chat.update(lambda old: [user("a", "x"), old[1] | {"parts": user("X")["parts"]}])
+        update_id = (await chat.history())["responseId"]
+        change = await chat.helper.changes_response(chat.id, known_ids(stale)[-1], tenant=chat.tenant)
+        assert json.loads(change.body) == {"responseId": update_id}
+        for messages in (stale[:1], [page[0], stale[1], user("c")], [*page, stale[2]], [*page, stale[3], user("c")]):
+            assert (await chat.send(messages)).status_code == 409
+        assert (await chat.send([user("a", "edited")], knownIds=known_ids(stale))).status_code == 409
+        await chat.complete([*page, user("c")], knownIds=[update_id])
+        assert (texts_of(chat.prompt), await chat.removed_texts()) == (list("xXc"), list("aAbB"))
+        page = await chat.update(lambda _: stale)
+        await chat.complete([*page, user("d")])
+        assert texts_of(chat.prompt) == list("aAbBd")
+
+
+async def test_update_stops_response_only_if_it_changes_something(server: Server) -> None:
+    async with open_chat(server) as chat:
+        sent = await chat.send([user("a")])
+        await chat.update(lambda old: old)
+        assert await chat.newest("responseStatus") == "streaming"
+        await chat.update(lambda old: old[1:])
+        assert (await read_events(sent))[-1] == {"type": "abort"}
+        assert await chat.newest("responseStatus") == "stopped"
+
+
+@pytest.mark.parametrize(
+    "fields", [{"id": None}, {"metadata": 1}, {"parts": [{"type": "text"}]}, {"parts": [{"type": "tool-pay"}]}]
+)
+async def test_invalid_update_stores_nothing(server: Server, fields: Any) -> None:
+    async with open_chat(server) as chat:
+        with pytest.raises(ValueError, match="message"):
+            await chat.update(lambda _: [user("a") | {"role": "assistant"} | fields])
+        assert await chat.stream_sizes() == []
+
+
+async def test_full_chat_rejects_message_and_can_be_opened_and_moderated(server: Server, monkeypatch: Any) -> None:
+    monkeypatch.setattr(ui_log, "MAX_CHAT_BYTES", 10_000)
+    async with open_chat(server) as chat:
+        page = await chat.complete([user("a", "x" * 6000)])
+        assert (await chat.send([*page, user("b", "x" * 6000)])).status_code == 413
+        page = await chat.complete([*page, user("b")], *say("x" * 6000))
+        assert (await chat.history())["messages"] == page
+        assert await chat.update(lambda old: old[2:]) == page[2:]
+
+
+async def test_chat_continues_after_response_that_exceeds_an_append(monkeypatch: Any) -> None:
+    monkeypatch.setattr(ui_log, "READ_GRACE_MS", 0)
+    with running_server("--in-memory", "--max-append-bytes", "1MiB") as node:
+        async with open_chat(node) as chat:
+            page = await chat.complete([user("a")], *say(*["x" * 100_000] * 12))
+            resumed = await chat.helper.resume_response(chat.id, tenant=chat.tenant, read_url="")
+            chunks = await read_until_closed(chat.client, resumed.headers["location"].removeprefix("/"))
+            assert sum(len(chunk.get("delta", "")) for chunk in chunks) == 1_200_000
+            for name in "bcde":
+                page = await chat.complete([*page, user(name)])
+            assert len(texts_of(chat.prompt)[1]) == 1_200_000
+
+
+@pytest.mark.parametrize("data", ["x" * 2000, json.loads("[" * 95 + "]" * 95)], ids=["large", "deep"])
+async def test_chat_continues_after_response_that_exceeds_a_limit(server: Server, data: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(vercel, "MAX_RESPONSE_BYTES", 1000)
+    async with open_chat(server) as chat:
+        page = await chat.complete([user("a")], *say("A"), {"type": "data-x", "data": data})
+        assert await chat.newest("responseStatus") == "failed"
+        await chat.complete([*page, user("b")])
+        assert texts_of(chat.prompt) == list("aAb")
+
+
+async def test_application_data_passes_through_and_does_not_disturb_helper(server: Server) -> None:
+    part = {"type": "data-x", "data": None, "state": "input-available", "toolCallId": "call", "text": ""}
+    reserved = {"responseId": "resp_1", "responseStatus": "stopped"}
+    question = {"id": "a", "role": "user", "parts": [part], "metadata": reserved, "createdAt": 0}
+    metadata = {"type": "message-metadata", "messageMetadata": {**reserved, "cost": None}}
+    async with open_chat(server) as chat:
+        page = await chat.complete([question], part, metadata)
+        response_id = (await chat.history())["responseId"]
+        assert page[1]["metadata"] == {"responseId": response_id, "responseStatus": "finished", "cost": None}
+        assert b"data-x" in (await chat.helper.resume_response(chat.id, tenant=chat.tenant)).body
+        await chat.complete([*page, user("b")])
+        assert (chat.prompt[0], chat.prompt[1]["parts"]) == (question, [part])
+        for data in (0, False):
+            page = await chat.complete([question | {"parts": [part | {"data": data}]}])
+            assert page[0]["parts"][0]["data"] is data
 
 
 async def test_request_with_lost_acknowledgement_is_stored_once(server: Server, monkeypatch: Any) -> None:

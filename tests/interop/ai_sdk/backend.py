@@ -130,7 +130,9 @@ async def main(target: str, read_url: str, key: str) -> None:
             prompts.put_nowait([{"id": message["id"], "text": text_of(message)} for message in messages])
             return model(messages)
 
-        response = await helper.send_response(body["id"], body, generate, client_tools=["client_tool"], **options(request))
+        response = await helper.send_response(
+            body["id"], body, generate, client_tools=["client_tool"], **options(request)
+        )
         if response.status_code == 200:
             response.headers["x-prompt"] = json.dumps(await prompts.get())
         return response

@@ -58,6 +58,7 @@ export class Page {
   connected
   /** The number of histories that `syncChat` has received. */
   loadCount = 0
+  #resumeCount = 0
   /** What the network loses of the next send request that ends with a user message: "request" or "response". */
   nextLoss
   /** Receives the body, the status, the model's prompt and the start time of each send request. */
@@ -130,6 +131,11 @@ export class Page {
       if (path.endsWith(this.chat.id)) this.loadCount++
       return new Response(text || null, { status: response.status })
     }
+    const { resumeStream } = this.chat
+    this.chat.resumeStream = () => {
+      this.#resumeCount++
+      return resumeStream().finally(() => this.#resumeCount--)
+    }
     this.endSync = syncChat(this.chat, { fetch, onRetry: () => {} })
     return this
   }
@@ -142,6 +148,11 @@ export class Page {
 
   get isBusy() {
     return ["submitted", "streaming"].includes(this.chat.status)
+  }
+
+  /** Whether a response is in flight. The status does not show a resume before its headers. */
+  get isReceiving() {
+    return this.isBusy || this.#resumeCount > 0
   }
 
   get pendingApproval() {

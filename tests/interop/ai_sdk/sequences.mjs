@@ -76,7 +76,7 @@ class Sequence {
       count(`${status ?? "lost"} for ${last.role} messages`)
       // A stock page learns of another tab's change, or recovers from a broken connection, only when it reloads.
       for (const other of this.tabs) other.isStale ||= other !== page && status === 200
-      page.isStale ||= status !== 200 || textOf(questions(messages).at(-1))?.includes("dies")
+      page.isStale ||= status === 409 || textOf(questions(messages).at(-1))?.includes("dies")
       if (last.role === "user" || trigger === "regenerate-message") page.reportStatus(status)
     }
     if (this.mode === "stock") page.resumed = (await page.load()).chat.resumeStream().then(() => delete page.resumed)
@@ -106,9 +106,9 @@ class Sequence {
     let status = await attempt(request)
     let hasFailed = status !== 200 || (loss && !page.nextLoss)
     page.nextLoss = undefined
-    while (hasFailed) {
+    for (let delayMs = 100; hasFailed; delayMs *= 2) {
       assert.ok([undefined, 200].includes(status) || (status === 409 && this.mode !== "stock"), `status ${status}`)
-      await sleep(100)
+      await sleep(delayMs)
       if (page.chat.lastMessage?.role !== "user") return // `syncChat` has loaded a newer conversation.
       count("retries")
       status = await attempt(this.pick([() => page.chat.regenerate(), () => page.chat.sendMessage()]))
@@ -135,7 +135,8 @@ class Sequence {
   }
 
   async rewind(tab, text) {
-    const { chat, branches } = await this.prepare(tab)
+    const { chat, branches, isReceiving } = await this.prepare(tab)
+    this.isRearranged ||= isReceiving // The AI SDK adds the answer in flight to whatever the page has by then.
     const target = this.pick(text ? questions(chat.messages) : chat.messages)
     const messageId = this.pick([true, false]) && !text && target === chat.lastMessage ? undefined : target?.id
     const previous = chat.messages[chat.messages.indexOf(target) - 1]
@@ -148,6 +149,7 @@ class Sequence {
   async setMessages(tab) {
     const page = await this.prepare(tab)
     const { chat, branches } = page
+    this.isRearranged ||= page.isReceiving
     branches.push(chat.messages)
     for (let remaining = this.pick([1, 1, 2]); remaining > 0; remaining--) {
       const change = this.pick(CHANGES)
@@ -225,7 +227,8 @@ class Sequence {
     const conversations = newest.map(({ messages }) => questionTexts(messages).join())
     assert.ok(conversations.includes(questionTexts(stored).join()), `${questionTexts(stored)} was not the last request`)
     for (const [index, message] of stored.entries()) {
-      if (message.role === "assistant" && !this.isRearranged) assertAnswers(message, textOf(stored[index - 1]))
+      const question = this.isRearranged ? undefined : textOf(stored[index - 1])
+      if (message.role === "assistant") assertAnswers(message, question)
     }
     for (const error of this.allPages.flatMap((page) => page.errors)) assert.match(error, EXPECTED_ERROR)
   }
@@ -261,11 +264,13 @@ function assertPromptMatchesPage({ messages, prompt }, everything) {
   count("comparisons of a prompt")
 }
 
-/** Check that no text or tool call of an answer is lost or duplicated. */
+/** Check that no text or tool call of an answer is lost or duplicated. The question may be unknown. */
 function assertAnswers({ parts, metadata }, question) {
   const text = parts.map((part) => part.text ?? "").join("")
   const calls = parts.filter((part) => part.toolCallId)
-  assert.ok(`Answer to ${question}`.startsWith(text) && calls.length <= 1, JSON.stringify(parts))
+  assert.ok(/^(Answer to (\w+ \w+ \d+)?)?$/.test(text) && calls.length <= 1, JSON.stringify(parts))
+  if (!question) return
+  assert.ok(`Answer to ${question}`.startsWith(text), JSON.stringify(parts))
   if (metadata.responseStatus !== "finished") return
   assert.equal(calls.length, question.includes("_tool") ? 1 : 0)
   if (text || calls.length === 0) assert.equal(text, `Answer to ${question}`)
