@@ -2,6 +2,7 @@ export type Chat = {
     id: string;
     status: string;
     messages: any[];
+    generateId: () => string;
     sendMessage: (message?: any, options?: any) => Promise<void>;
     regenerate: (options?: any) => Promise<void>;
     resumeStream: () => Promise<void>;
@@ -27,6 +28,7 @@ export type SyncOptions = {
  * @property {string} id
  * @property {string} status
  * @property {any[]} messages
+ * @property {() => string} generateId
  * @property {(message?: any, options?: any) => Promise<void>} sendMessage
  * @property {(options?: any) => Promise<void>} regenerate
  * @property {() => Promise<void>} resumeStream
@@ -41,8 +43,9 @@ export type SyncOptions = {
 /**
  * Load a chat, and keep it up to date with other tabs and across broken connections.
  *
- * Meanwhile, `chat.stop()` stops the response on the server, and the server rejects an edit or a regeneration that
- * would remove a message that this page has not shown.
+ * Meanwhile, `chat.stop()` stops the response on the server, and the server rejects a request that would remove a
+ * message that this page has not shown. A change through `setMessages` stays until the next request stores it, or until
+ * the chat changes elsewhere.
  * @param {Chat} chat
  * @param {SyncOptions} [options]
  * @returns {() => void} A function that ends the synchronization.
