@@ -4,7 +4,7 @@ import contextlib
 import functools
 import math
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterable, Awaitable, Callable, Collection, Coroutine
 from http import HTTPStatus
 from typing import Any, ParamSpec, TypedDict
 
@@ -146,8 +146,13 @@ class ChatBackend(ResponseWriter, ABC):
         self._ttl_s = ttl_s
 
     @abstractmethod
-    async def send_response(self, chat_id: str, body: Any, generate: Generate, *, tenant: str) -> Response:
-        """Store the change in the frontend's request, and write the model's response in the background."""
+    async def send_response(
+        self, chat_id: str, body: Any, generate: Generate, *, tenant: str, client_tools: Collection[str] = ()
+    ) -> Response:
+        """Store the conversation that the page shows, and write the model's response in the background.
+
+        The page may supply results only for the tools that ``client_tools`` names.
+        """
 
     @abstractmethod
     async def history_response(self, chat_id: str, *, tenant: str) -> Response:
@@ -156,6 +161,16 @@ class ChatBackend(ResponseWriter, ABC):
     @abstractmethod
     async def messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
         """Return a chat's messages in the frontend's format."""
+
+    @abstractmethod
+    async def removed_messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
+        """Return the stored messages and versions that are no longer in the conversation."""
+
+    @abstractmethod
+    async def update_messages(
+        self, chat_id: str, update: Callable[[list[dict[str, Any]]], list[dict[str, Any]]], *, tenant: str
+    ) -> None:
+        """Replace a chat's messages atomically with the result of ``update``, and retry after a conflict."""
 
     @abstractmethod
     async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
