@@ -23,6 +23,7 @@ export type History = {
     offset: string;
     lastResponseId: string;
     responseId: string;
+    previousResponseId?: string;
 };
 /**
  * @typedef {object} ChatConnection
@@ -32,7 +33,15 @@ export type History = {
  * @property {() => Promise<void>} cancelRun Called by the `stop` of TanStack AI, but only in the page that sent.
  * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested.
  */
-/** @typedef {{messages: any[], path: string, offset: string, lastResponseId: string, responseId: string}} History */
+/**
+ * @typedef {object} History
+ * @property {any[]} messages
+ * @property {string} path
+ * @property {string} offset
+ * @property {string} lastResponseId
+ * @property {string} responseId
+ * @property {string} [previousResponseId]
+ */
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
  * @param {import("./durable-streams.js").Options & {api: string}} options `api` is the backend's URL for the chat,

@@ -20,7 +20,15 @@ const CANCELLED = { finishReason: "stop", outcome: { type: "cancelled" } };
  * @property {() => Promise<void>} stop Stops the latest response that this page has seen or requested.
  */
 
-/** @typedef {{messages: any[], path: string, offset: string, lastResponseId: string, responseId: string}} History */
+/**
+ * @typedef {object} History
+ * @property {any[]} messages
+ * @property {string} path
+ * @property {string} offset
+ * @property {string} lastResponseId
+ * @property {string} responseId
+ * @property {string} [previousResponseId]
+ */
 
 /**
  * Create the `connection` of one `useChat`. It loads the chat's history, and then follows the chat's stream.
@@ -37,8 +45,12 @@ export function chatConnection({ api, ...options }) {
   let reply;
   /** The latest response that the page knows of. */
   let responseId = "";
-  /** The response up to which the page has all messages. It is empty while the page has unconfirmed changes. */
+  /** The response up to which the page has all messages. */
   let lastResponseId = "";
+  /** The offset up to which the page has applied all events. It is empty while the page applies more. */
+  let appliedOffset = "";
+  /** Whether the page's question has failed for a temporary reason, so that the user can send it again. */
+  let canRetry = false;
   /** The response whose tool results the page has sent. Even if that has failed, the tools must not run again. */
   let answeredId = "";
 
@@ -58,18 +70,24 @@ export function chatConnection({ api, ...options }) {
     reply = undefined;
     responseId = history.responseId;
     yield* accepted ? state.abandon() : state.reset();
-    yield* state.replaceMessages(history.messages);
+    if (!canRetry || history.offset !== appliedOffset) {
+      appliedOffset = "";
+      yield* state.replaceMessages(history.messages);
+    }
+    canRetry = false;
     lastResponseId = history.lastResponseId;
 
     const url = root + history.path.split("/").map(encodeURIComponent).join("/");
     for (let offset = history.offset; ; ) {
+      appliedOffset = offset;
       const query = new URLSearchParams({ offset, live: "long-poll" });
       const page = await streams.fetch(`${url}?${query}`, { signal }).then(checkStatus);
       offset = page.headers.get("stream-next-offset") ?? offset;
       /** @type {any[]} */
       const events = page.status === 204 ? [] : await page.json();
       for (const [index, event] of events.entries()) {
-        const name = event.type === "CUSTOM" && event.name;
+        appliedOffset = "";
+        const name = customName(event);
         if (name === MESSAGES_REPLACED) return;
         const isReplay = lastResponseId !== responseId;
         if (name === RESPONSE_STARTED) {
@@ -81,7 +99,7 @@ export function chatConnection({ api, ...options }) {
         }
         const isAnswered =
           event.type === "RUN_FINISHED" &&
-          (lastResponseId === answeredId || events.slice(index).some((later) => later.name === RESPONSE_STARTED));
+          (lastResponseId === answeredId || events.slice(index).map(customName).includes(RESPONSE_STARTED));
         if (isReplay && TERMINAL_TYPES.includes(event.type)) yield { ...event, ...INTERMEDIATE };
         else yield isAnswered ? { ...event, ...CANCELLED } : event;
       }
@@ -103,7 +121,7 @@ export function chatConnection({ api, ...options }) {
         }
       } catch (error) {
         if (interrupted.aborted) continue;
-        if (error instanceof ReadError && error.status < 500 && error.status !== 429) throw error;
+        if (!isTemporary(error)) throw error;
         options.onRetry?.(/** @type {Error} */ (error));
         await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
       }
@@ -112,19 +130,26 @@ export function chatConnection({ api, ...options }) {
 
   /** @type {ChatConnection["send"]} */
   async function send(messages, data, _signal, { runId, clientTools: tools, resume, headers: runHeaders }) {
-    const body = JSON.stringify({ messages, data: { ...data, lastResponseId }, runId, tools, resume });
     const headers = { ...runHeaders, "content-type": "application/json" };
     const isToolResult = messages.at(-1)?.role === "assistant" && !resume;
     if (isToolResult) answeredId = lastResponseId;
     // TanStack AI has changed its messages and dropped its parser's state, so the page continues from a new history.
     reading.abort();
-    lastResponseId = "";
     state.requestedId = runId;
     // The request is never aborted, because a stop needs the response ID in its reply.
     const request = Promise.resolve(reply)
-      .then(() => callBackend(api, { method: "POST", headers, body }))
+      .then((previous) => {
+        // The page has not missed a turn if its own previous request is the only new one.
+        if (previous?.previousResponseId === lastResponseId) lastResponseId = previous.responseId;
+        const body = JSON.stringify({ messages, data, lastResponseId, runId, tools, resume });
+        canRetry = false;
+        return callBackend(api, { method: "POST", headers, body });
+      })
       .then((response) => response.json());
-    reply = request.catch(() => undefined);
+    reply = request.catch((error) => {
+      canRetry = messages.at(-1)?.role === "user" && isTemporary(error);
+      return undefined;
+    });
     await request.catch((error) => {
       // Every open page executes a client tool, and the backend accepts only the first result.
       if (!isToolResult || error.status !== 409) throw error;
@@ -182,6 +207,16 @@ class ClientState {
     if (this.requestedId) yield* emptyRun(this.requestedId, CANCELLED);
     yield* emptyRun(resetId, CANCELLED);
   }
+}
+
+/** @param {any} event */
+function customName(event) {
+  return event.type === "CUSTOM" ? event.name : undefined;
+}
+
+/** @param {unknown} error */
+function isTemporary(error) {
+  return !(error instanceof ReadError) || error.status >= 500 || error.status === 429;
 }
 
 /** @param {Response} response */

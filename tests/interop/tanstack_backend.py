@@ -5,6 +5,7 @@ Usage: python -m tests.interop.tanstack_backend LISTENER_FD HTTP_URL GRPC_ADDRES
 
 import asyncio
 import contextlib
+import logging
 import socket
 import sys
 from collections.abc import AsyncIterator
@@ -21,6 +22,7 @@ from pydantic_ai.ui.ag_ui import AGUIAdapter
 from durable_streams_client import Client, tenant_prefix, tokens
 from durable_streams_client.ai import ChatSessions, ReadProxy, ag_ui_events, ag_ui_run_input
 
+CLIENT_TOOLS = ("client_tool", "client_approval")
 SLOW_TOKEN_COUNT = 8
 SLOW_INTERVAL_S = 2.5
 """A slow answer outlasts an access token, including the 10 seconds of clock skew that the server tolerates."""
@@ -33,10 +35,13 @@ async def play(behavior: str) -> AsyncIterator[tuple[str, str]]:
         "text": [("content", "An "), ("content", "answer")],
         "slow": [("content", str(index)) for index in range(SLOW_TOKEN_COUNT)],
         "reasoning": [("reasoning_content", "Hm"), ("content", "An answer")],
+        "failure": [("content", "An "), ("content", "error")],
     }.get(kind, [("name", kind), ("arguments", '{"city":'), ("arguments", '"Oslo"}')])
     for delta in deltas[:-1]:
         yield delta
         await asyncio.sleep(SLOW_INTERVAL_S if kind == "slow" else 0.005)
+    if kind == "failure":
+        raise RuntimeError("the provider has failed")
     if kind != behavior:
         await asyncio.Event().wait()
     yield deltas[-1]
@@ -76,6 +81,8 @@ async def visit(city: str) -> str:
 
 def make_app(sessions: ChatSessions, key: str) -> FastAPI:
     app = FastAPI()
+    prompts: dict[str, list[Any]] = {}
+    """The messages that the model has received, by the ID of the request."""
     tools = [Tool(visit, name="server_tool"), Tool(visit, name="server_approval", requires_approval=True)]
     agent = Agent(FunctionModel(stream_function=call_agent_model), tools=tools, output_type=[str, DeferredToolRequests])
 
@@ -86,11 +93,17 @@ def make_app(sessions: ChatSessions, key: str) -> FastAPI:
     @app.post("/chats/{chat_id}")
     async def send(chat_id: str, body: dict[str, Any], request: Request) -> Response:
         def generate(messages: list[Any]) -> Any:
+            prompts[request.headers["request-id"]] = messages
             if chat_id.startswith("agent"):
                 return AGUIAdapter(agent, RunAgentInput(**ag_ui_run_input(chat_id, body, messages))).run_stream()
             return ag_ui_events(call_model(messages), chat_id)
 
-        return await sessions.send_response(chat_id, body, generate, tenant=request.cookies["user"])
+        user = request.cookies["user"]
+        return await sessions.send_response(chat_id, body, generate, tenant=user, client_tools=CLIENT_TOOLS)
+
+    @app.get("/prompts/{request_id}")
+    async def prompt(request_id: str) -> list[Any] | None:
+        return prompts.pop(request_id, None)
 
     @app.post("/chats/{chat_id}/stop/{response_id}")
     async def stop(chat_id: str, response_id: str, request: Request) -> Response:
@@ -99,6 +112,15 @@ def make_app(sessions: ChatSessions, key: str) -> FastAPI:
     @app.get("/chats/{chat_id}/messages")
     async def stored_messages(chat_id: str, request: Request) -> list[Any]:
         return await sessions.messages(chat_id, tenant=request.cookies["user"])
+
+    @app.get("/chats/{chat_id}/removed")
+    async def removed_messages(chat_id: str, request: Request) -> list[Any]:
+        return await sessions.removed_messages(chat_id, tenant=request.cookies["user"])
+
+    @app.post("/chats/{chat_id}/notices/{message_id}")
+    async def add_notice(chat_id: str, message_id: str, request: Request) -> None:
+        notice = {"id": message_id, "role": "assistant", "parts": [{"type": "text", "content": "A notice"}]}
+        await sessions.update_messages(chat_id, lambda messages: [notice, *messages], tenant=request.cookies["user"])
 
     @app.get("/token")
     async def token(request: Request) -> str:
@@ -125,4 +147,7 @@ async def main(listener_fd: str, url: str, address: str, key: str) -> None:
 
 
 if __name__ == "__main__":
+    logging.getLogger("durable_streams_client.ai.writer").addFilter(
+        lambda record: record.getMessage() != "model response failed"
+    )
     asyncio.run(main(*sys.argv[1:]))

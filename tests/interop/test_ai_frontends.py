@@ -90,6 +90,22 @@ AGENT_EVENTS = {
     ],
     "approval": [*AGENT_STEP, event("RUN_FINISHED", outcome={"type": "interrupt", "interrupts": [APPROVAL]})],
     "structured_output": [*AGENT_STEP, RESULT, event("CUSTOM", name="structured-output.complete", value={"object": 7})],
+    "structured_stream": [
+        event("TEXT_MESSAGE_START", messageId="m", role="assistant"),
+        event("CUSTOM", name="structured-output.start", value={"messageId": "m"}),
+        event("TEXT_MESSAGE_CONTENT", messageId="m", delta='{"a": null}'),
+        event("CUSTOM", name="structured-output.complete", value={"object": {"a": None}}),
+    ],
+    "ui_resource": [
+        *AGENT_STEP,
+        RESULT,
+        event("CUSTOM", name="ui-resource", value={"toolCallId": "c", "resource": {}}),
+    ],
+    "subagent": [
+        event("SUBAGENT_STARTED", subagentRunId="s", name="researcher"),
+        *({**item, "subagentRunId": "s"} for item in (*AGENT_STEP, RESULT)),
+        event("SUBAGENT_FINISHED", subagentRunId="s"),
+    ],
     "activity": [*AGENT_STEP, event("ACTIVITY_SNAPSHOT", messageId="a", activityType="plan", content={"step": 1})],
 }
 """AG-UI events as agent frameworks emit them, without a converter."""
@@ -118,9 +134,9 @@ def make_cases(package: str) -> list[dict[str, Any]]:
         {"name": "text", "message": IMAGE_MESSAGE, "shows": ["cat.png"]},
         {"name": "text", "regenerates": True},
         *(
-            {"name": name, "fails": name == "reported_error"}
+            {"name": name, "fails": name == "reported_error", "comparesStore": name != "activity"}
             for name in AGENT_EVENTS
-            if package != "tanstack-0" or name not in ("shorthand", "approval")  # These need 1.x.
+            if package != "tanstack-0" or name not in ("shorthand", "approval", "subagent")  # These need 1.x.
         ),
     ]
     return [{"action": "continue", "fails": False, **case} for case in cases]
@@ -160,11 +176,15 @@ def make_backend(helper: ChatSessions) -> FastAPI:
         chat, name = chats[chat_id], chat_id.partition(":")[0]
         events = chat.play(PROVIDER_EVENTS.get(name) or AGENT_EVENTS[name])
         source = events if name in AGENT_EVENTS and not chat.paused.is_set() else ag_ui_events(events, chat_id)
-        return await helper.send_response(chat_id, body, lambda _: source, tenant=TENANT)
+        return await helper.send_response(chat_id, body, lambda _: source, tenant=TENANT, client_tools=["weather"])
 
     @app.get("/chats/{chat_id}")
     async def history(chat_id: str) -> Response:
         return await helper.history_response(chat_id, tenant=TENANT)
+
+    @app.get("/messages/{chat_id}")
+    async def stored_messages(chat_id: str) -> list[Any]:
+        return await helper.messages(chat_id, tenant=TENANT)
 
     @app.post("/stop/{chat_id}")
     async def stop(chat_id: str) -> Response:

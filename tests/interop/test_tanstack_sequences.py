@@ -21,7 +21,7 @@ pytestmark = pytest.mark.nightly(part="browser")
 PROJECT = Path(__file__).parent / "ai_frontends"
 
 
-def test_tabs_agree_and_lose_no_message(tmp_path: Path) -> None:
+def test_prompt_matches_page_and_tabs_agree(tmp_path: Path) -> None:
     key, auth_file = secrets.token_hex(32), tmp_path / "auth.toml"
     auth_file.touch(0o600)
     auth_file.write_text(f'[signing]\nkeys = ["{key}"]\n')

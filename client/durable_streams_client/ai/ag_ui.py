@@ -6,12 +6,20 @@ of its producer, so that any process can fence the writer. A chat has at most on
 
 from typing import Any
 
+from durable_streams_client.ai.chats import MAX_DEPTH, exceeds_depth
 from durable_streams_client.ai.chunks import Chunk
+from durable_streams_client.ai.providers.fields import get_object
 
 RESPONSE_STARTED = "durable-streams.response-started"
 RESPONSE_ENDED = "durable-streams.response-ended"
 MESSAGES_REPLACED = "durable-streams.messages-replaced"
-"""The event that keeps the first ``keep`` messages of a chat, and replaces the others with the list ``add``."""
+"""The event that keeps the first ``keep`` messages of a chat, and replaces the others with the list ``add``.
+
+An item of that list is a message, or an ID that stands for the latest stored version of a message. ``byBackend`` is
+true if the change comes from ``update_messages``.
+"""
+MAX_EVENT_DEPTH = MAX_DEPTH - 10
+"""The maximum nesting of an event or a tool's JSON text. It leaves room for the message and the request around it."""
 TERMINAL_TYPES = ("RUN_FINISHED", "RUN_ERROR")
 _PARTS = {
     "TEXT_MESSAGE": "messageId",
@@ -20,7 +28,13 @@ _PARTS = {
     "REASONING_MESSAGE": "messageId",
 }
 """The ID field of each kind of part that has a ``_START`` and an ``_END`` event."""
-_UNNAMED_TYPES = ("TOOL_CALL_START", "TOOL_CALL_CHUNK", "REASONING_MESSAGE_C", "REASONING_ENCRYPTED_VALUE")
+_UNNAMED_TYPES = (
+    "TOOL_CALL_START",
+    "TOOL_CALL_CHUNK",
+    "REASONING_MESSAGE_C",
+    "REASONING_ENCRYPTED_VALUE",
+    "SUBAGENT_STARTED",
+)
 """The type prefixes of the events for which a page creates a message with a random ID, if the run has no message."""
 
 
@@ -32,6 +46,20 @@ def marker(name: str, response_id: str) -> Chunk:
 def is_marker(event: Chunk, name: str) -> bool:
     """Return whether an event is a marker with this name."""
     return event.get("name") == name and event.get("type") == "CUSTOM" and isinstance(event.get("value"), str)
+
+
+def is_replacement(event: Chunk) -> bool:
+    """Return whether an event is a ``MESSAGES_REPLACED`` event."""
+    return event.get("name") == MESSAGES_REPLACED and event.get("type") == "CUSTOM"
+
+
+def validate_event(event: Chunk) -> None:
+    """Raise ``ValueError`` if an application's event would disturb the readers of the chat."""
+    name = event.get("name")
+    if event.get("type") == "CUSTOM" and name in (RESPONSE_STARTED, RESPONSE_ENDED, MESSAGES_REPLACED):
+        raise ValueError(f"the event name {name!r} is reserved for ChatSessions; choose another name")
+    if exceeds_depth(event, MAX_EVENT_DEPTH):
+        raise ValueError(f"an event must not be nested more than {MAX_EVENT_DEPTH} levels deep")
 
 
 def sanitize_event(event: Chunk) -> Chunk:
@@ -67,9 +95,12 @@ class OpenItems:
         """Update the state with an event, and return whether the event starts something that must be ended."""
         event_type = str(event.get("type"))
         kind, _, phase = event_type.rpartition("_")
-        is_first_message = not self._has_message and (kind == "TEXT_MESSAGE" or bool(event.get("parentMessageId")))
+        names_message = (kind == "TEXT_MESSAGE" or bool(event.get("parentMessageId"))) and not event.get(
+            "subagentRunId"
+        )
+        is_first_message = names_message and not self._has_message
         self._has_message |= is_first_message
-        self._needs_message |= event_type.startswith(_UNNAMED_TYPES)
+        self._needs_message |= _creates_unnamed_message(event)
         if event_type == "RUN_STARTED":
             self._last_run = {key: event[key] for key in ("threadId", "runId") if key in event}
             self._runs[event.get("runId")] = self._last_run
@@ -99,7 +130,7 @@ class OpenItems:
         terminal = terminal or {"type": "RUN_FINISHED"}
         if terminal["type"] == "RUN_ERROR":
             return self._end_with_message(_with_error_metadata(terminal))
-        tanstack_metadata = (terminal.get("metadata") or {}).get("tanstack") or {}
+        tanstack_metadata = get_object(terminal, "metadata", "tanstack")
         if terminal.get("finishReason", tanstack_metadata.get("finishReason")) == "tool_calls":
             # This reason tells TanStack AI that the backend continues with another run, so the page would wait forever.
             terminal = {**terminal, "finishReason": None}
@@ -144,6 +175,12 @@ class OpenItems:
         ]
 
 
+def _creates_unnamed_message(event: Chunk) -> bool:
+    if event.get("type") == "CUSTOM" and event.get("name") in ("structured-output.start", "structured-output.complete"):
+        return not get_object(event, "value").get("messageId")
+    return str(event.get("type")).startswith(_UNNAMED_TYPES)
+
+
 def _with_error_metadata(error: Chunk) -> Chunk:
     """Copy the text of a ``RUN_ERROR`` to its metadata, which the failed message keeps across reloads."""
-    return {**error, "metadata": {"error": error.get("message"), **(error.get("metadata") or {})}}
+    return {**error, "metadata": {"error": error.get("message"), **get_object(error, "metadata")}}

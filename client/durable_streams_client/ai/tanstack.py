@@ -2,16 +2,18 @@
 
 A request is stored with the start of its response in one conditional append. Requests are thus serialized across
 processes, and a chat has at most one response in flight. ``docs/reference/tanstack-ai.md`` has the rules.
+
+Work that grows with the size of a chat runs in a thread, because the event loop must keep renewing the leases.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from http import HTTPStatus
 from typing import Any
 from uuid import uuid4
 
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 
 from durable_streams_client.ai.ag_ui import (
     RESPONSE_ENDED,
@@ -20,18 +22,12 @@ from durable_streams_client.ai.ag_ui import (
     OpenItems,
     marker,
     sanitize_event,
+    validate_event,
 )
-from durable_streams_client.ai.chats import (
-    WRITE_TIMEOUT_S,
-    ChatBackend,
-    Generate,
-    RequestError,
-    route,
-    validate_messages,
-)
+from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, ChatBackend, Generate, RequestError, route
 from durable_streams_client.ai.chunk_writer import ChunkWriter
-from durable_streams_client.ai.chunks import Chunk, encode_chunk, encode_chunks
-from durable_streams_client.ai.tanstack_log import ChatLog, is_valid_message
+from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
+from durable_streams_client.ai.tanstack_log import ChatLog, parse_request
 from durable_streams_client.ai.writer import NO_STORE, was_ended_by_other_client
 from durable_streams_client.errors import (
     DurableStreamError,
@@ -70,7 +66,9 @@ class ChatSessions(ChatBackend):
     _default_prefix = "sessions"
 
     @route
-    async def send_response(self, chat_id: str, body: Any, generate: Generate, *, tenant: str) -> Response:
+    async def send_response(
+        self, chat_id: str, body: Any, generate: Generate, *, tenant: str, client_tools: Collection[str] = ()
+    ) -> Response:
         """Store what a page's request changes, and write the model's response in the background.
 
         A new message, an edit or a regeneration first stops the response in flight.
@@ -81,23 +79,32 @@ class ChatSessions(ChatBackend):
             generate: A function that takes the stored messages and returns the response as AG-UI events: mappings,
                 pydantic models or SSE text. See ``ag_ui_events`` and ``ag_ui_run_input``.
             tenant: The owner of the chat.
+            client_tools: The names of the tools whose results a page may supply.
 
         Returns:
-            Status 202 with the body of ``history_response``, once the request is committed. Otherwise, 400 if the
-            request is invalid, 409 if it conflicts with another page's, or 413 if it is too large or a quota is
-            exhausted.
+            Status 202 once the request is committed, with the body of ``history_response`` and the
+            ``previousResponseId``. Otherwise, 400 if the request is invalid, 403 if it has the result of another tool,
+            409 if it conflicts with another page's, or 413 if it is too large or a quota is exhausted.
 
         Raises:
             DurableStreamError: The chat could not be read or written.
         """
-        validate_messages(body, is_valid_message)
+        if isinstance(client_tools, str):
+            raise TypeError(f"client_tools must be a collection of names, such as [{client_tools!r}], not a string")
+        request = await asyncio.to_thread(parse_request, body)
         stream = self._chat_stream(chat_id, tenant)
         log = await self._open_log(stream, chat_id)
         old_title = log.title
         sink = _AgUiSink(stream, chat_id, self._producer_config, self._lease_duration_s, self._format_expiry())
+
+        async def plan() -> list[Chunk]:
+            events = await asyncio.to_thread(log.plan_request, request, client_tools)
+            return [*events, marker(RESPONSE_STARTED, sink.producer.id)]
+
         try:
             await sink.acquire_lease()
-            await self._store_request(stream, log, body, sink.producer.id)
+            previous_id = await self._commit(stream, log, plan, sink.producer.id)
+            messages = await asyncio.to_thread(log.build_messages)
             with contextlib.suppress(ProducerFencedError):  # Another request has already stopped this response.
                 await sink.update_final_message()
         except RequestError:
@@ -106,11 +113,10 @@ class ChatSessions(ChatBackend):
         except BaseException:
             sink.producer.abort()
             raise
-        messages = log.build_messages()
         self._start_writing(stream.path, sink.producer.id, lambda: generate(messages), sink)
         if log.title != old_title:
             await self._set_title(stream, log.title)
-        return await _encode_history(stream, log, HTTPStatus.ACCEPTED)
+        return await _encode_history(stream, log, HTTPStatus.ACCEPTED, previousResponseId=previous_id)
 
     @route
     async def history_response(self, chat_id: str, *, tenant: str) -> Response:
@@ -146,10 +152,62 @@ class ChatSessions(ChatBackend):
             ValueError: The chat ID or the tenant is invalid.
             DurableStreamError: The chat could not be read.
         """
-        log = ChatLog(chat_id)
-        with contextlib.suppress(StreamNotFoundError):
-            await _catch_up(self._chat_stream(chat_id, tenant), log)
-        return log.build_messages()
+        log = await _read_log(self._chat_stream(chat_id, tenant), chat_id)
+        return await asyncio.to_thread(log.build_messages)
+
+    async def update_messages(
+        self, chat_id: str, update: Callable[[list[dict[str, Any]]], list[dict[str, Any]]], *, tenant: str
+    ) -> None:
+        """Add, replace or remove messages atomically, and show the result in all open pages. Creates a missing chat.
+
+        A change stops the response in flight, and gives each unanswered tool call an error as its result. No page can
+        bring back a message or a version that it removes.
+
+        Args:
+            chat_id: The chat ID.
+            update: A function that takes a copy of the messages and returns the new list, in TanStack AI's
+                ``UIMessage`` format. It is called again if the chat changes in the meantime.
+            tenant: The owner of the chat.
+
+        Raises:
+            ValueError: The chat ID or a message is invalid, or other requests keep changing the chat.
+            DurableStreamError: The chat could not be read or written.
+        """
+        stream = self._chat_stream(chat_id, tenant)
+        log = await self._open_log(stream, chat_id)
+        old_title = log.title
+        update_id = uuid4().hex
+
+        async def plan() -> list[Chunk]:
+            messages = update(await asyncio.to_thread(log.build_messages))
+            if not isinstance(messages, list):
+                raise TypeError(f"update must return a list of messages, not {type(messages).__name__}")
+            events = await asyncio.to_thread(log.plan_update, messages)
+            if not events:
+                return []
+            # The empty response makes a page stale until it has read the update.
+            return [*events, marker(RESPONSE_STARTED, update_id), marker(RESPONSE_ENDED, update_id)]
+
+        await self._commit(stream, log, plan, update_id)
+        if log.title != old_title:
+            await self._set_title(stream, log.title)
+
+    async def removed_messages(self, chat_id: str, *, tenant: str) -> list[dict[str, Any]]:
+        """Read the stored messages and versions that are no longer in the conversation.
+
+        Args:
+            chat_id: The chat ID.
+            tenant: The owner of the chat.
+
+        Returns:
+            The messages in the order of their removal. The versions of an edited message have the same ID.
+
+        Raises:
+            ValueError: The chat ID or the tenant is invalid.
+            DurableStreamError: The chat could not be read.
+        """
+        log = await _read_log(self._chat_stream(chat_id, tenant), chat_id)
+        return await asyncio.to_thread(log.build_removed_messages)
 
     @route
     async def stop_response(self, chat_id: str, response_id: str, *, tenant: str) -> Response:
@@ -166,9 +224,8 @@ class ChatSessions(ChatBackend):
         Raises:
             DurableStreamError: The chat could not be read, or the end events could not be stored.
         """
-        stream, log = self._chat_stream(chat_id, tenant), ChatLog(chat_id)
-        with contextlib.suppress(StreamNotFoundError):
-            await _catch_up(stream, log)
+        stream = self._chat_stream(chat_id, tenant)
+        log = await _read_log(stream, chat_id)
         if response_id and response_id == log.open_items.response_id:
             await self._stop(stream, log)
         return Response(None, HTTPStatus.NO_CONTENT, NO_STORE)
@@ -182,21 +239,30 @@ class ChatSessions(ChatBackend):
             await _catch_up(stream, log := ChatLog(chat_id))
         return log
 
-    async def _store_request(self, stream: Stream, log: ChatLog, body: Chunk, response_id: str) -> None:
-        """Append the changes of a request and the start of its response, and apply them to ``log``."""
+    async def _commit(
+        self, stream: Stream, log: ChatLog, plan: Callable[[], Awaitable[list[Chunk]]], response_id: str
+    ) -> str:
+        """Append the planned events, which start ``response_id``, and apply them to ``log``.
+
+        Returns:
+            The ID of the response before these events.
+        """
         for _ in range(MAX_ATTEMPTS):
-            # This comes first, because a request that is rejected must not stop a response.
-            events = [*log.plan_request(body), marker(RESPONSE_STARTED, response_id)]
+            previous_id = log.latest_response_id
+            events = await plan()  # This comes first, because a request that is rejected must not stop a response.
+            if not events:
+                return previous_id
             if log.open_items.response_id:
                 await self._stop(stream, log)
             else:
+                data = await asyncio.to_thread(encode_chunks, events)
                 with contextlib.suppress(OffsetMismatchError, OutcomeUnknownError):
-                    result = await stream.append(encode_chunks(events), if_match=log.tail, timeout_s=WRITE_TIMEOUT_S)
-                    log.extend(events, result.next_offset)
-                    return
+                    result = await stream.append(data, if_match=log.tail, timeout_s=WRITE_TIMEOUT_S)
+                    await asyncio.to_thread(log.extend, events, result.next_offset)
+                    return previous_id
             await _catch_up(stream, log)
-            if log.open_items.response_id == response_id:  # An append whose outcome was unknown has been committed.
-                return
+            if response_id in log.starts:  # An append whose outcome was unknown has been committed.
+                return previous_id
         raise RequestError("other requests keep changing the chat; try again", HTTPStatus.CONFLICT)
 
     async def _stop(self, stream: Stream, log: ChatLog) -> None:
@@ -218,27 +284,42 @@ class ChatSessions(ChatBackend):
         self._notify_stopped(stream.path, response_id)
 
 
+async def _read_log(stream: Stream, chat_id: str) -> ChatLog:
+    """Read a chat without creating it."""
+    log = ChatLog(chat_id)
+    with contextlib.suppress(StreamNotFoundError):
+        await _catch_up(stream, log)
+    return log
+
+
 async def _catch_up(stream: Stream, log: ChatLog) -> None:
     while True:
         page = await stream.read(log.tail, limit=MAX_READ_COUNT)
-        log.extend(page.json(), page.next_offset)
+        events = await asyncio.to_thread(page.json)
+        await asyncio.to_thread(log.extend, events, page.next_offset)
         if page.up_to_date:
             return
 
 
-async def _encode_history(stream: Stream, log: ChatLog, status: int) -> Response:
+async def _encode_history(stream: Stream, log: ChatLog, status: int, **fields: str) -> Response:
     checkpoint = log.find_checkpoint()
     offset = checkpoint.offset
     if checkpoint.skip_count:  # A start marker ends its append, so this page ends just after it.
         offset = (await stream.read(offset, limit=checkpoint.skip_count)).next_offset
     history = {
-        "messages": log.build_messages(checkpoint),
         "path": stream.path,
         "offset": offset,
         "lastResponseId": checkpoint.response_id,
         "responseId": log.latest_response_id,
+        **fields,
     }
-    return JSONResponse(history, status, NO_STORE)
+
+    def encode() -> bytes:
+        # The encoder holds the GIL, so it gets one message at a time.
+        messages = encode_chunks(log.build_messages(checkpoint))
+        return b'{"messages":%b,%b' % (messages, encode_chunk(history).removeprefix(b"{"))
+
+    return Response(await asyncio.to_thread(encode), status, NO_STORE, JSON_TYPE)
 
 
 class _AgUiSink:
@@ -272,6 +353,8 @@ class _AgUiSink:
     async def append(self, chunk: Chunk) -> None:
         if chunk.get("type") == "RAW":  # LangGraph's internal events, which contain prompts.
             return
+        chunk = sanitize_event(chunk)
+        validate_event(chunk)
         if self._terminal is not None:
             await self._write(self._terminal)
             self._terminal = None
@@ -279,9 +362,9 @@ class _AgUiSink:
             for event in self._open_items.missing_run_start():
                 await self._write(event)
         if chunk.get("type") in TERMINAL_TYPES:
-            self._terminal = sanitize_event(chunk)
+            self._terminal = chunk
         else:
-            await self._write(sanitize_event(chunk))
+            await self._write(chunk)
 
     async def finish(self) -> Offset:
         return await self._release(self._open_items.finish_events(self._terminal))

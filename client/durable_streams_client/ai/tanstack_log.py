@@ -1,19 +1,27 @@
 """The state of a TanStack AI chat, and the events with which a page's request changes it. Performs no I/O."""
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from itertools import takewhile
 from typing import Any, NamedTuple
 
-from durable_streams_client.ai.ag_ui import MESSAGES_REPLACED, RESPONSE_STARTED, TERMINAL_TYPES, OpenItems, is_marker
-from durable_streams_client.ai.chats import RequestError
+from durable_streams_client.ai.ag_ui import (
+    MESSAGES_REPLACED,
+    RESPONSE_STARTED,
+    TERMINAL_TYPES,
+    OpenItems,
+    is_marker,
+    is_replacement,
+)
+from durable_streams_client.ai.chats import RequestError, validate_messages
 from durable_streams_client.ai.chunks import Chunk, repair_surrogates
 from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text, to_text
-from durable_streams_client.ai.tanstack_messages import LIBRARY_PART_TYPES, Message, MessageBuilder, needs_library
+from durable_streams_client.ai.tanstack_messages import Message, MessageBuilder, is_only_thinking, needs_library
 from durable_streams_client.types import START, Offset
 
 UNANSWERED_CALL_ERROR = "The tool call was interrupted."
+_CONFLICT_TEXT = "the chat has changed since this page last read it; check its messages and try again"
 
 
 class Checkpoint(NamedTuple):
@@ -32,6 +40,18 @@ class Checkpoint(NamedTuple):
     response_id: str
 
 
+class _Override(NamedTuple):
+    """The backend's decision on a message that it has replaced or removed.
+
+    Attributes:
+        withdrawn_parts: The parts of each earlier version, which no page may bring back.
+        replacement: The backend's version, or None if the backend has removed the message.
+    """
+
+    withdrawn_parts: list[object]
+    replacement: Message | None
+
+
 class ChatLog:
     """The events of a chat's stream up to the offset ``tail``, and the state that results from them."""
 
@@ -40,8 +60,11 @@ class ChatLog:
         self.open_items = OpenItems(chat_id)
         self._events: list[Chunk] = []
         self._builder = MessageBuilder()
-        self._asked: list[object] = []
-        """The outline of the last message before each response, including messages that were edited later."""
+        self._overrides: dict[str, _Override] = {}
+        self._has_chat_connection = False
+        """Whether the pages are known to use ``chatConnection``, which needs no ``MESSAGES_SNAPSHOT``."""
+        self.starts: dict[str, Checkpoint] = {}
+        """The start of each response by its ID. An update by the backend counts as an empty response."""
         self._terminal: Chunk = {}
         """The event that ended the latest response."""
         self._latest_start = Checkpoint(0, START, 0, "")
@@ -62,19 +85,37 @@ class ChatLog:
         """Apply the events between ``tail`` and ``next_offset``."""
         for count, event in enumerate(events, 1):
             self._events.append(event)
-            self._builder.apply(event)
+            if is_replacement(event):
+                self._apply_replacement(event)
+            else:
+                self._builder.apply(event)
             self.open_items.observe(event)
             if is_marker(event, RESPONSE_STARTED):
                 self._latest_start = Checkpoint(len(self._events), self.tail, count, event["value"])
                 self._terminal = {}
-                self._asked += _outline(self._builder.messages[-1:])
+                self.starts[event["value"]] = self._latest_start
             elif event.get("type") in TERMINAL_TYPES:
                 self._terminal = event
-            elif event.get("name") == MESSAGES_REPLACED:
-                self._library_start = None  # A page cannot replay this event.
             elif needs_library(event):
                 self._library_start = self._library_start or self._latest_start
         self.tail = next_offset
+
+    def _apply_replacement(self, event: Chunk) -> None:
+        old_count = len(self._builder.removed)
+        self._builder.apply(event)
+        self._library_start = None  # A page cannot replay this event.
+        if not event["value"].get("byBackend"):
+            self._has_chat_connection = True
+            return
+        current = _index(self._builder.messages)
+        for key, override in self._overrides.items():
+            if override.replacement is None and key in current:  # The backend has restored the message.
+                self._overrides[key] = override._replace(replacement=current[key])
+        changed = {key: _Override([], current.get(key)) for key in _index(self._builder.removed[old_count:])}
+        for version in self._builder.removed:
+            if version["id"] in changed:
+                changed[version["id"]].withdrawn_parts.append(version["parts"])
+        self._overrides |= changed
 
     def build_messages(self, checkpoint: Checkpoint | None = None) -> list[Message]:
         """Return a copy of the messages at a checkpoint, or by default at the tail."""
@@ -83,96 +124,207 @@ class ChatLog:
             builder = MessageBuilder()
             for event in self._events[: checkpoint.event_count]:
                 builder.apply(event)
-        return repair_surrogates(builder.messages)
+        # One call for all messages would hold the GIL for too long.
+        return list(map(repair_surrogates, builder.messages))
+
+    def build_removed_messages(self) -> list[Message]:
+        """Return a copy of each message and version that is no longer in the conversation, oldest first."""
+        seen = {message["id"]: [message] for message in self._builder.messages}
+        removed = []
+        for message in self._builder.removed:
+            versions = seen.setdefault(message["id"], [])
+            if message not in versions:
+                versions.append(message)
+                removed.append(repair_surrogates(message))
+        return removed
 
     def find_checkpoint(self) -> Checkpoint:
         """Return the latest position from which a new page reaches the same state as the open pages.
 
         A page must replay a response that waits for it, in order to execute its tools or to ask for approval.
         """
-        is_pending = self.open_items.response_id or self._find_interrupt_ids() or self._find_pending_calls()
+        is_pending = self.open_items.response_id or self._find_interrupts() or self._find_pending_calls()
         start = self._library_start or (self._latest_start if is_pending else None)
         if start is not None and start.event_count < len(self._events):
             return start
         return Checkpoint(len(self._events), self.tail, 0, self.latest_response_id)
 
-    def plan_request(self, body: Mapping[str, Any]) -> list[Chunk]:
+    def plan_update(self, messages: list[Message]) -> list[Chunk]:
+        """Return the events with which the backend replaces the conversation, or none if nothing changes.
+
+        Raises:
+            ValueError: A message is invalid.
+        """
+        stored = self.build_messages()
+        if messages == stored:
+            return []
+        if messages:
+            validate_messages({"messages": messages}, _is_valid_backend_message)
+        messages = [repair_surrogates(_strip(message)) for message in messages]
+        events = [self._encode_replacement(stored, messages, byBackend=True)]
+        if not self._has_chat_connection:
+            events.append({"type": "MESSAGES_SNAPSHOT", "messages": messages})
+        return [*events, *_encode_interruptions(_find_unanswered_calls(messages))]
+
+    def plan_request(self, body: Mapping[str, Any], client_tools: Collection[str]) -> list[Chunk]:
         """Return the events that store what a request changes.
 
         Raises:
-            RequestError: The request conflicts with a change that its page has not seen.
+            RequestError: The request conflicts with a change that its page has not seen, or it has the result of a
+                tool that is not in ``client_tools``.
         """
-        stored, sent = self.build_messages(), repair_surrogates(body["messages"])
+        stored = self.build_messages()
+        sent = list(map(repair_surrogates, body["messages"]))
+        last_response_id = self._find_last_response_id(body)
+        is_current = last_response_id == self.latest_response_id
         if sent[-1]["role"] == "user" and not body.get("resume"):
-            messages = self._merge(stored, sent, get_object(body, "data").get("lastResponseId"))
-            # Providers reject a prompt in which a tool call has no result.
-            error = {"state": "error", "error": UNANSWERED_CALL_ERROR}
-            results: list[Chunk] = [{"toolCallId": call_id, **error} for call_id in _find_unanswered_calls(messages)]
+            messages = self._follow_page(sent) if is_current else self._append_questions(stored, sent, last_response_id)
+            if not messages or messages[-1]["id"] != sent[-1]["id"]:  # The backend has removed the question.
+                raise RequestError(_CONFLICT_TEXT, HTTPStatus.CONFLICT)
+            pending = {}
+            results = []
         else:
-            messages, results = stored, self._accept_results(sent, get_objects(body, "resume"))
-        keep = _count_common_prefix(stored, messages)
-        is_append = keep == len(stored) and all(map(_is_plain_text, messages[keep:]))
+            messages = self._follow_page(sent) if is_current else stored
+            pending = self._find_pending_calls()
+            results = self._accept_results(messages, sent, get_objects(body, "resume"), client_tools)
+        interrupted_ids = [call_id for call_id in _find_unanswered_calls(messages) if call_id not in pending]
+        events = self._encode_change(stored, messages, body)
+        return [*events, *map(_encode_result, results), *_encode_interruptions(interrupted_ids)]
+
+    def _find_last_response_id(self, body: Mapping[str, Any]) -> str | None:
+        """Return the latest response that a request's page has seen, or None if the request only adds messages."""
+        # The official transport can send application data only.
+        for fields in (body, get_object(body, "data")):
+            if isinstance(response_id := fields.get("lastResponseId"), str):
+                return response_id
+        # Only pages send `data`. One that does not name a response counts as current, unless its chat was deleted.
+        return self.latest_response_id if "data" in body and self.latest_response_id else None
+
+    def _follow_page(self, sent: Sequence[Message]) -> list[Message]:
+        """Return the conversation that a current page shows. Only the content of questions comes from the page."""
+        versions = self._builder.index_versions()
+        messages = []
+        for message in sent:
+            override = self._overrides.get(message["id"])
+            if override is not None and override.replacement is None:
+                continue
+            if message["role"] != "user":
+                if message["id"] in versions:
+                    messages.append(repair_surrogates(versions[message["id"]]))
+            elif override is not None and override.replacement and message["parts"] in override.withdrawn_parts:
+                messages.append(override.replacement)
+            else:
+                messages.append(_strip(message))
+        return messages
+
+    def _append_questions(
+        self, stored: list[Message], sent: Sequence[Message], last_response_id: str | None
+    ) -> list[Message]:
+        """Return the conversation with the new questions of a stale page, which must not change anything else."""
+        versions = self._builder.index_versions()
+        seen = self.build_messages(self.starts[last_response_id]) if last_response_id in self.starts else []
+        if sent[-1]["id"] in versions or _has_changed(seen, sent, stored):
+            raise RequestError(_CONFLICT_TEXT, HTTPStatus.CONFLICT)
+        # Unknown questions before the page's last answer belong to a chat that was deleted or has expired.
+        questions = list(takewhile(lambda message: message["role"] == "user", reversed(sent)))
+        return [*stored, *(_strip(message) for message in reversed(questions) if message["id"] not in versions)]
+
+    def _encode_change(self, stored: list[Message], messages: list[Message], body: Mapping[str, Any]) -> list[Chunk]:
+        versions = self._builder.index_versions()
+        added = messages[len(stored) :]
+        is_append = messages[: len(stored)] == stored and all(
+            message["id"] not in versions and _is_plain_text(message) for message in added
+        )
         # Only pages send `data`, and only chatConnection sends `runId`. The official transport cannot load the history
         # again, so it needs a copy of all messages.
-        has_diverged = "data" in body and _outline(sent) != _outline(messages)
-        events: list[Chunk]
+        has_diverged = "data" in body and _outline(body["messages"]) != _outline(messages)
         if "runId" not in body and (has_diverged or not is_append):
-            events = [{"type": "MESSAGES_SNAPSHOT", "messages": messages}]
-        elif is_append:
-            events = [event for message in messages[keep:] for event in _encode_text(message)]
-        else:
-            events = [{"type": "CUSTOM", "name": MESSAGES_REPLACED, "value": {"keep": keep, "add": messages[keep:]}}]
-        return [*events, *map(_encode_result, results)]
+            return [{"type": "MESSAGES_SNAPSHOT", "messages": messages}]
+        if is_append:
+            return [event for message in added for event in _encode_text(message)]
+        return [self._encode_replacement(stored, messages)]
 
-    def _merge(self, stored: list[Message], sent: list[Message], last_response_id: object) -> list[Message]:
-        """Return the chat's messages after a request that ends with a user's message."""
-        stored_by_id = {message["id"]: message for message in stored}
-        if last_response_id == self.latest_response_id:
-            # The page has seen every request, so it omits or changes a message only on purpose.
-            return [
-                _strip(message) if message["role"] == "user" or self._needs_copy(message) else stored_by_id[key]
-                for message in sent
-                if (key := message["id"]) in stored_by_id or message["role"] == "user"
-            ]
-        # Unknown questions before the page's last answer belong to a chat that was deleted or has expired.
-        questions = [*map(_strip, takewhile(lambda message: message["role"] == "user", reversed(sent)))][::-1]
-        if sent[-1]["id"] not in self._builder.known_ids:
-            return [*stored, *(message for message in questions if message["id"] not in self._builder.known_ids)]
-        if last_response_id is None:
-            last_question = [message for message in stored if message["role"] == "user"][-1:]
-            if not last_question or last_question[0]["id"] != sent[-1]["id"]:
-                raise RequestError("to change an earlier turn, send data.lastResponseId", HTTPStatus.CONFLICT)
-            # An earlier text of the question comes from a page that has missed an edit.
-            if _outline(last_question) == _outline(sent[-1:]) or _outline(sent[-1:])[0] not in self._asked:
-                return [*stored[: stored.index(last_question[0])], questions[-1]]
-        raise RequestError("the chat has changed in another tab; check its messages and try again", HTTPStatus.CONFLICT)
+    def _encode_replacement(self, stored: list[Message], messages: list[Message], **fields: object) -> Chunk:
+        keep = _count_common_prefix(stored, messages)
+        versions = self._builder.index_versions()
+        added = [message["id"] if versions.get(message["id"]) == message else message for message in messages[keep:]]
+        return {"type": "CUSTOM", "name": MESSAGES_REPLACED, "value": {"keep": keep, "add": added, **fields}}
 
-    def _needs_copy(self, message: Message) -> bool:
-        """Return whether only pages can build an answer. Otherwise a page's copy is ignored: it could be forged."""
-        has_library_parts = any(_iter_parts([message], *LIBRARY_PART_TYPES))
-        return self._library_start is not None and message["role"] == "assistant" and has_library_parts
-
-    def _accept_results(self, sent: Sequence[Message], resume: Sequence[Chunk]) -> list[Chunk]:
+    def _accept_results(
+        self, messages: list[Message], sent: Sequence[Message], resume: Sequence[Chunk], client_tools: Collection[str]
+    ) -> list[Chunk]:
         """Return the new tool results of a request that continues the latest response."""
-        pending_ids = self._find_pending_calls()
-        results = [part for part in _iter_parts(sent, "tool-result") if part.get("toolCallId") in pending_ids]
+        unanswered = _find_unanswered_calls(messages)
+        pending = {key: call for key, call in self._find_pending_calls().items() if key in unanswered}
+        results = [part for part in _iter_parts(sent, "tool-result") if get_text(part, "toolCallId") in pending]
+        interrupts = self._find_interrupts()
         resumed_ids = {get_text(entry, "interruptId") for entry in resume}
-        if not (results or resumed_ids) or not resumed_ids <= self._find_interrupt_ids():
+        if not (results or resumed_ids) or not resumed_ids <= interrupts.keys():
             raise RequestError("the chat is not waiting for these tool results or approvals", HTTPStatus.CONFLICT)
+        client_call_ids = {key for key in pending if unanswered[key].get("name") in client_tools}
+        # A page adds an error to a call that its user has denied. The backend reports that for its own tools.
+        results = [
+            part
+            for part in results
+            if part["toolCallId"] in client_call_ids or not (resume and part.get("state") == "error")
+        ]
+        answered_ids = [part["toolCallId"] for part in results]
+        # The payload of this kind of interrupt is also a result.
+        answered_ids += [
+            get_text(interrupts[key], "toolCallId")
+            for key in resumed_ids
+            if get_object(interrupts[key], "metadata").get("kind") == "client_tool"
+        ]
+        for call_id in answered_ids:
+            if call_id not in client_call_ids:
+                name = unanswered.get(call_id, {}).get("name")
+                text = f"a page cannot supply the result of the tool {name!r}, which is not in client_tools"
+                raise RequestError(text, HTTPStatus.FORBIDDEN)
         return results
 
-    def _find_interrupt_ids(self) -> set[str]:
-        return {get_text(item, "id") for item in get_objects(get_object(self._terminal, "outcome"), "interrupts")}
+    def _find_interrupts(self) -> dict[str, Chunk]:
+        return {get_text(item, "id"): item for item in get_objects(get_object(self._terminal, "outcome"), "interrupts")}
 
-    def _find_pending_calls(self) -> list[str]:
-        """Return the IDs of the tool calls that the latest response has left to the pages."""
+    def _find_pending_calls(self) -> dict[str, Chunk]:
+        """Return the tool calls that the latest response has left without a result, by their IDs."""
         is_finished = self._terminal.get("type") == "RUN_FINISHED" and not self.open_items.response_id
         is_cancelled = get_object(self._terminal, "outcome").get("type") == "cancelled"
-        return _find_unanswered_calls(self._builder.messages) if is_finished and not is_cancelled else []
+        return _find_unanswered_calls(self._builder.messages) if is_finished and not is_cancelled else {}
 
 
-def is_valid_message(message: object) -> bool:
-    """Return whether a value from a page has the shape of a TanStack AI message."""
+def parse_request(body: Any) -> Chunk:
+    """Return a page's request without its copies of stored content, which therefore cannot make it invalid.
+
+    Raises:
+        RequestError: The request is invalid.
+    """
+    if isinstance(body, dict) and isinstance(body.get("messages"), list):
+        body = {**body, "messages": list(map(_drop_stored_content, body["messages"]))}
+    validate_messages(body, _is_valid_message)
+    request: Chunk = body
+    return request
+
+
+def _drop_stored_content(message: object) -> object:
+    match message:
+        case {"id": key, "role": role, "parts": list(parts)} if role != "user":
+            kept = [part for part in parts if isinstance(part, dict) and _is_used_part(part)]
+            return {"id": key, "role": role, "parts": kept}
+        case _:
+            return message
+
+
+def _is_used_part(part: Chunk) -> bool:
+    """Return whether a part of a page's assistant message is a tool result, or text that ``_outline`` compares."""
+    return part.get("type") == "tool-result" or (part.get("type") == "text" and isinstance(part.get("content"), str))
+
+
+def _is_valid_backend_message(message: Any) -> bool:
+    return _is_valid_message(message) and message["role"] in ("user", "assistant", "system")
+
+
+def _is_valid_message(message: object) -> bool:
+    """Return whether a value has the shape of a TanStack AI message."""
     match message:
         case {"id": str(key), "role": str(role), "parts": list(parts), **fields} if key:
             return isinstance(fields.get("metadata"), dict | None) and all(_is_valid_part(part, role) for part in parts)
@@ -196,12 +348,33 @@ def _iter_parts(messages: Iterable[Message], *part_types: str) -> Iterator[Chunk
     return (part for message in messages for part in message["parts"] if part.get("type") in part_types)
 
 
-def _find_unanswered_calls(messages: Iterable[Message]) -> list[str]:
-    return [
-        call["id"]
-        for call in _iter_parts(messages, "tool-call")
+def _index(messages: Iterable[Message]) -> dict[str, Message]:
+    return {message["id"]: message for message in messages}
+
+
+def _find_unanswered_calls(messages: Iterable[Message]) -> dict[str, Chunk]:
+    """Return the calls without a result by their IDs. If a model reuses an ID, a result belongs to the last call."""
+    calls = {call["id"]: call for call in _iter_parts(messages, "tool-call")}
+    return {
+        call_id: call
+        for call_id, call in calls.items()
         if "output" not in call and not get_object(call, "metadata").get("providerExecuted")
-    ]
+    }
+
+
+def _has_changed(seen: Sequence[Message], sent: Sequence[Message], stored: Sequence[Message]) -> bool:
+    """Return whether a page has removed or edited a message that it has seen and that is still in the conversation."""
+    sent_by_id = _index(sent)
+    stored_by_id = _index(stored)
+    for message in seen:
+        key = message["id"]
+        if key not in stored_by_id or is_only_thinking(message):
+            continue
+        if key not in sent_by_id:
+            return True
+        if message["role"] == "user" and sent_by_id[key]["parts"] not in (message["parts"], stored_by_id[key]["parts"]):
+            return True
+    return False
 
 
 def _count_common_prefix(old: Sequence[Message], new: Sequence[Message]) -> int:
@@ -233,6 +406,12 @@ def _encode_text(message: Message) -> Iterator[Chunk]:
     yield {"type": "TEXT_MESSAGE_START", "messageId": message["id"], **fields}
     yield {"type": "TEXT_MESSAGE_CONTENT", "messageId": message["id"], "delta": message["parts"][0]["content"]}
     yield {"type": "TEXT_MESSAGE_END", "messageId": message["id"]}
+
+
+def _encode_interruptions(call_ids: Iterable[str]) -> Iterator[Chunk]:
+    """Yield an error for each call, because providers reject a prompt in which a tool call has no result."""
+    for call_id in call_ids:
+        yield _encode_result({"toolCallId": call_id, "state": "error", "error": UNANSWERED_CALL_ERROR})
 
 
 def _encode_result(part: Chunk) -> Chunk:

@@ -1,24 +1,25 @@
 """Conversion of AG-UI events to the messages of TanStack AI. Performs no I/O.
 
 ``MessageBuilder`` mirrors the ``StreamProcessor`` of TanStack AI 1.x, and tests/interop/test_ai_frontends.py compares
-the two. Events that it does not mirror are left to the library: see ``needs_library``.
+the two. A page replays the events that it does not mirror exactly: see ``needs_library``.
 """
 
 import contextlib
 import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 from uuid import uuid4
 
-from durable_streams_client.ai.ag_ui import MESSAGES_REPLACED
+from durable_streams_client.ai.ag_ui import MAX_EVENT_DEPTH, is_replacement
+from durable_streams_client.ai.chats import exceeds_depth
 from durable_streams_client.ai.chunks import Chunk
-from durable_streams_client.ai.providers.fields import get_object, get_objects
+from durable_streams_client.ai.providers.fields import get_object, get_objects, get_text
 
 Message = dict[str, Any]
 Part = dict[str, Any]
-LIBRARY_PART_TYPES = ("structured-output", "ui-resource", "subagent")
-"""The parts that only TanStack AI builds."""
 _LIBRARY_TYPES = ("ACTIVITY_", "SUBAGENT_")
 _LIBRARY_CUSTOM_EVENTS = ("structured-output.start", "structured-output.complete", "ui-resource", "approval-requested")
 _MEDIA_PART_TYPES = ("image", "audio", "video", "document")
@@ -27,14 +28,18 @@ _OPEN_CALL_STATES = ("awaiting-input", "input-streaming")
 
 
 def needs_library(event: Chunk) -> bool:
-    """Return whether only TanStack AI itself can apply an event, so that a snapshot must end before it."""
+    """Return whether only TanStack AI itself applies an event exactly, so that a snapshot must end before it."""
     match event:
         case {"type": "CUSTOM", "name": name}:
             return name in _LIBRARY_CUSTOM_EVENTS
-        case {"type": "MESSAGES_SNAPSHOT", "messages": list(messages)}:
-            return any(message.get("role") == "activity" or "subagentRunId" in message for message in messages)
+        case {"type": "MESSAGES_SNAPSHOT"}:
+            return not all(map(_is_conversation_message, get_objects(event, "messages")))
         case _:
             return str(event.get("type")).startswith(_LIBRARY_TYPES)
+
+
+def _is_conversation_message(message: Chunk) -> bool:
+    return message.get("role") != "activity" and "subagentRunId" not in message
 
 
 @dataclass
@@ -46,6 +51,8 @@ class _Draft:
     """The text since the last tool call."""
     is_after_tool_call: bool = False
     thinking: Part | None = None
+    is_structured: bool = False
+    """Whether text deltas belong to the structured output."""
 
 
 class MessageBuilder:
@@ -55,14 +62,13 @@ class MessageBuilder:
         self._open_chunk: dict[str, str] = {}
         """The kind and ID of the part that ``_CHUNK`` events are adding to, if any. Any other event ends it."""
         self._run_count = 0
-        self.known_ids: set[str] = set()
-        """The IDs of all messages, including those that have been removed."""
+        self.removed: list[Message] = []
+        """The messages and versions that have left the conversation, oldest first. Some may have returned since."""
         self._load([])
 
     def _load(self, messages: Iterable[Message]) -> None:
         self._drafts: list[_Draft] = [_Draft(message) for message in messages]
         self._by_id = {draft.message["id"]: draft for draft in self._drafts}
-        self.known_ids.update(self._by_id)
         self._calls: dict[str, tuple[Message, Part]] = {
             part["id"]: (draft.message, part)
             for draft in self._drafts
@@ -74,14 +80,62 @@ class MessageBuilder:
         """The assistant messages of the current run."""
         self._unnamed: _Draft | None = None
         """A message that was created for reasoning or a tool call. It takes the next message ID."""
+        self._subagents: dict[str, tuple[Part, MessageBuilder]] = {}
+        """The state of each subagent that has had events, and the builder of its messages."""
+        self._subagent_ids_by_call: dict[str, str] = {}
+
+    def _replace(self, messages: list[Message]) -> None:
+        new_by_id = {message["id"]: message for message in messages}
+        self.removed += [old for old in self.messages if new_by_id.get(old["id"]) != old]
+        self._load(messages)
 
     @property
     def messages(self) -> list[Message]:
         """The messages, in the ``UIMessage`` format."""
         return [draft.message for draft in self._drafts]
 
+    def index_versions(self) -> dict[str, Message]:
+        """Return the latest version of each message by its ID, including the messages that have been removed."""
+        return {message["id"]: message for message in (*self.removed, *self.messages)}
+
     def apply(self, event: Chunk) -> None:
-        """Apply an event. Like the library, ignore one that is unknown or lacks a required field."""
+        """Apply an event. Ignore one that is unknown or malformed, so that no stored event makes a chat unreadable."""
+        with contextlib.suppress(AttributeError, LookupError, TypeError, ValueError):
+            if subagent_id := self._find_subagent_id(event):
+                self._apply_to_subagent(subagent_id, event)
+            else:
+                self._apply_own(event)
+
+    def _find_subagent_id(self, event: Chunk) -> str:
+        """Return the subagent that an event changes, or an empty string."""
+        run_id = get_text(event, "subagentRunId")
+        if event.get("type") == "SUBAGENT_STARTED" and _find_subagent(self.messages, run_id) is None:
+            return get_text(event, "parentSubagentRunId")
+        return run_id or self._subagent_ids_by_call.get(get_text(event, "toolCallId"), "")
+
+    def _apply_to_subagent(self, run_id: str, event: Chunk) -> None:
+        if run_id not in self._subagents:
+            if (found := _find_subagent(self.messages, run_id)) is None:
+                return
+            builder = MessageBuilder()
+            builder._load(found["messages"])
+            self._subagents[run_id] = found, builder
+        subagent, builder = self._subagents[run_id]
+        if event["type"] == "SUBAGENT_STARTED" and event["subagentRunId"] == run_id:
+            subagent["status"] = "running"
+            subagent.pop("interruptIds", None)
+            subagent.pop("error", None)
+        elif subagent["status"] == "error":
+            return
+        elif event["type"] in ("SUBAGENT_FINISHED", "SUBAGENT_ERROR"):
+            _end_subagent(subagent, event)
+        else:
+            if event["type"] in ("TOOL_CALL_START", "TOOL_CALL_CHUNK") and "toolCallId" in event:
+                self._subagent_ids_by_call[event["toolCallId"]] = run_id
+            builder._apply_own(event)
+            subagent["messages"] = builder.messages
+
+    def _apply_own(self, event: Chunk) -> None:
         if event.get("type") in ("TEXT_MESSAGE_CHUNK", "TOOL_CALL_CHUNK", "REASONING_MESSAGE_CHUNK"):
             self._apply_chunk(event)
             return
@@ -104,10 +158,23 @@ class MessageBuilder:
                 self._run_count += 1
             case {"type": "RUN_FINISHED" | "RUN_ERROR"}:
                 self._end_run(event)
+            case {"type": "SUBAGENT_STARTED", "subagentRunId": str(run_id)}:
+                names = ("name", "description", "parentSubagentRunId", "parentToolCallId", "metadata")
+                subagent = {"id": run_id, "status": "running", "messages": []}
+                subagent |= {name: event[name] for name in names if name in event}
+                self._draft(None).message["parts"].append({"type": "subagent", "subagent": subagent})
             case {"type": "MESSAGES_SNAPSHOT", "messages": list(messages)}:
-                self._load(_convert_snapshot(messages, self._by_id, self._calls))
-            case {"type": "CUSTOM", "name": name, "value": {"keep": keep, "add": added}} if name == MESSAGES_REPLACED:
-                self._load([*self.messages[:keep], *map(_convert_message, added)])
+                self._replace(_convert_snapshot(messages, self._by_id, self._calls))
+            case {"value": {"keep": keep, "add": items}} if is_replacement(event):
+                versions = self.index_versions()
+                added = [versions[item] if isinstance(item, str) else _convert_message(item) for item in items]
+                self._replace([*self.messages[:keep], *added])
+            case {"type": "CUSTOM", "name": "structured-output.start", "value": dict(value)}:
+                self._structured_draft(value).is_structured = True
+            case {"type": "CUSTOM", "name": "structured-output.complete", "value": dict(value)}:
+                _complete_structured_output(self._structured_draft(value), value)
+            case {"type": "CUSTOM", "name": "ui-resource", "value": dict(value)}:
+                self._add_ui_resource(value)
             case _:
                 pass
 
@@ -121,13 +188,26 @@ class MessageBuilder:
         if draft is None:
             draft = _Draft({"id": message_id or uuid4().hex, "role": role, "parts": []})
             self._drafts.append(draft)
-            self.known_ids.add(draft.message["id"])
             self._by_id[draft.message["id"]] = draft
             if message_id is None:
                 self._unnamed = draft
         if draft.message["role"] == "assistant" and not any(other is draft for other in self._run_drafts):
             self._run_drafts.append(draft)
         return draft
+
+    def _structured_draft(self, value: Chunk) -> _Draft:
+        message_id = get_text(value, "messageId") or None
+        if self._run_drafts and not any(draft.message["id"] == message_id for draft in self._run_drafts):
+            return self._run_drafts[-1]
+        return self._draft(message_id)
+
+    def _add_ui_resource(self, value: Chunk) -> None:
+        names = ("resource", "toolCallId", "toolName", "serverId", "meta")
+        part = {"type": "ui-resource", **{name: value[name] for name in names if name in value}}
+        if value.get("toolCallId") in self._calls:
+            self._calls[value["toolCallId"]][0]["parts"].append(part)
+        elif self._run_drafts:
+            self._run_drafts[-1].message["parts"].append(part)
 
     def _apply_chunk(self, event: Chunk) -> None:
         """Expand AG-UI's shorthand for a start event and a delta."""
@@ -159,6 +239,8 @@ class MessageBuilder:
         if event["type"] == "TEXT_MESSAGE_START":
             if "name" in event:
                 draft.message["name"] = event["name"]
+        elif draft.is_structured:
+            _structured_part(draft)["raw"] += get_text(event, "delta")
         elif delta := event.get("delta"):
             draft.text += delta
             parts = draft.message["parts"]
@@ -215,7 +297,11 @@ class MessageBuilder:
         else:
             tanstack |= {key: event[key] for key in ("model", "responseId") if key in event}
         for draft in self._run_drafts:
-            _merge_metadata(draft.message, {**(event.get("metadata") or {}), "tanstack": tanstack})
+            _merge_metadata(draft.message, {**get_object(event, "metadata"), "tanstack": tanstack})
+            if draft.is_structured:
+                error = get_text(event, "message") or "Stream ended without structured-output.complete"
+                _structured_part(draft).update(status="error", errorMessage=error)
+                draft.is_structured = False
         self._run_count = max(0, self._run_count - 1)
         for interrupt in get_objects(get_object(event, "outcome"), "interrupts"):
             match interrupt:
@@ -237,6 +323,49 @@ class MessageBuilder:
         self._run_drafts, self._unnamed, self._thinking_by_id = [], None, {}
 
 
+def _find_subagent(messages: Iterable[Message], run_id: str) -> Part | None:
+    for message in messages:
+        for part in message["parts"]:
+            if part.get("type") != "subagent":
+                continue
+            subagent: Part = part["subagent"]
+            if subagent["id"] == run_id:
+                return subagent
+            if nested := _find_subagent(subagent["messages"], run_id):
+                return nested
+    return None
+
+
+def _end_subagent(subagent: Part, event: Chunk) -> None:
+    outcome = get_object(event, "outcome")
+    if event["type"] == "SUBAGENT_ERROR":
+        subagent.update(status="error", error={name: event[name] for name in ("message", "code") if name in event})
+    elif outcome.get("type") == "suspended":
+        subagent.update(status="suspended", interruptIds=outcome.get("interruptIds", []))
+    else:
+        subagent["status"] = "finished"
+
+
+def _structured_part(draft: _Draft) -> Part:
+    """Return the structured output of a message. Create it if necessary."""
+    parts: list[Part] = draft.message["parts"]
+    part = next((part for part in parts if part.get("type") == "structured-output"), None)
+    if part is None:
+        part = {"type": "structured-output", "status": "streaming", "raw": ""}
+        parts.append(part)
+    return part
+
+
+def _complete_structured_output(draft: _Draft, value: Chunk) -> None:
+    part = _structured_part(draft)
+    data = value.get("object")
+    raw = get_text(value, "raw") or part["raw"] or json.dumps(data, ensure_ascii=False, separators=(",", ":"))
+    part.update(status="complete", data=data, partial=data, raw=raw)
+    if "reasoning" in value:
+        part["reasoning"] = value["reasoning"]
+    draft.is_structured = False
+
+
 def _tanstack_metadata(event: Chunk) -> Chunk:
     match event:
         case {"metadata": {"tanstack": dict(tanstack)}}:
@@ -254,12 +383,20 @@ def _merge_metadata(target: dict[str, Any], incoming: object) -> None:
 
 
 def _parse_json(text: str) -> Any:
-    """Parse JSON as strictly as JavaScript does."""
+    """Parse JSON as strictly as JavaScript does. Raise ``ValueError`` if a history could not contain the result."""
+
+    def parse_float(digits: str) -> float | None:
+        number = float(digits)
+        return number if math.isfinite(number) else None  # JavaScript serializes infinity as null.
 
     def reject(constant: str) -> None:
         raise ValueError(f"{constant} is not a JSON value")
 
-    return json.loads(text, parse_constant=reject)
+    with contextlib.suppress(RecursionError):
+        value = json.loads(text, parse_constant=reject, parse_float=parse_float)
+        if not exceeds_depth(value, MAX_EVENT_DEPTH):
+            return value
+    raise ValueError(f"the JSON text is nested more than {MAX_EVENT_DEPTH} levels deep")
 
 
 def _update_call(message: Message, call: Part, event: Chunk) -> None:
@@ -298,7 +435,7 @@ def _add_result(message: Message, call: Part, event: Chunk) -> Part:
     outcome = fields.get("toolResultOutcome")
     state = "error" if fields.get("state") == "output-error" or outcome else "complete"
     call |= {"output": output, "state": state}
-    metadata = event.get("metadata") or {}
+    metadata = get_object(event, "metadata")
     if result_metadata := {key: value for key, value in metadata.items() if key != "tanstack"}:
         call["resultMetadata"] = result_metadata
     content = output if _is_content_parts(output) else _convert_content(content)
@@ -335,7 +472,15 @@ def _convert_content(content: Any) -> Any:
     """Rename the ``text`` field of AG-UI's content parts to TanStack's ``content``."""
     if not isinstance(content, list):
         return content
-    return [{"content" if key == "text" else key: value for key, value in part.items()} for part in content]
+    return list(map(_convert_content_part, content))
+
+
+def _convert_content_part(part: Any) -> Any:
+    match part:
+        case {"type": "text", "text": text, **fields}:
+            return {"type": "text", "content": text, **fields}
+        case _:
+            return part
 
 
 def _convert_snapshot(
@@ -344,7 +489,7 @@ def _convert_snapshot(
     """Convert the messages of a ``MESSAGES_SNAPSHOT``. AG-UI has separate messages for reasoning and tool results."""
     messages: list[Message] = []
     calls: dict[object, tuple[Message, Part]] = {}
-    for source in snapshot:
+    for source in filter(_is_conversation_message, snapshot):
         if source.get("role") == "tool" and source.get("toolCallId") in calls:
             state = {"state": "output-error"} if source.get("error") else {}
             result = _add_result(*calls[source["toolCallId"]], {**source, **state})
@@ -353,7 +498,10 @@ def _convert_snapshot(
         message = _convert_message(source)
         if message["id"] in previous and "metadata" not in message:
             _merge_metadata(message, previous[message["id"]].message.get("metadata"))
-        if message["role"] == "assistant" and messages and _is_only_thinking(messages[-1]):
+        if message["id"] in previous and "parts" not in source:
+            old_parts = previous[message["id"]].message["parts"]
+            message["parts"] += [part for part in old_parts if part.get("type") == "subagent"]
+        if message["role"] == "assistant" and messages and is_only_thinking(messages[-1]):
             message["parts"][:0] = messages.pop()["parts"]
         messages.append(message)
         for part in message["parts"]:
@@ -364,7 +512,8 @@ def _convert_snapshot(
     return messages
 
 
-def _is_only_thinking(message: Message) -> bool:
+def is_only_thinking(message: Message) -> bool:
+    """Return whether a snapshot merges a message into an assistant message that follows it."""
     return {part.get("type") for part in message["parts"]} == {"thinking"}
 
 
@@ -375,7 +524,7 @@ def _convert_message(source: Chunk) -> Message:
     content = _convert_content(source.get("content"))
     parts: list[Part]
     if "parts" in source:
-        parts = [dict(part) for part in source["parts"]]
+        parts = source["parts"]
     elif source.get("role") == "reasoning":
         signature = {"signature": source["encryptedValue"]} if source.get("encryptedValue") else {}
         parts = [{"type": "thinking", "content": content or "", **signature}] if content or signature else []
@@ -385,4 +534,5 @@ def _convert_message(source: Chunk) -> Message:
             parts.append({"type": "tool-call", "id": call["id"], "arguments": "", **call["function"]})
             parts[-1]["state"] = "input-streaming"
             _end_call(parts[-1], {})
-    return {**message, "role": role, "parts": parts}
+    # Later events change the parts, and the source event may be applied again.
+    return {**message, "role": role, "parts": deepcopy(parts)}

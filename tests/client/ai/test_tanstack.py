@@ -2,7 +2,8 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+import threading
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,8 @@ from starlette.responses import Response
 
 from durable_streams_client import Client, tokens
 from durable_streams_client.ai import ChatSessions, ag_ui_run_input
-from durable_streams_client.ai.ag_ui import RESPONSE_ENDED
+from durable_streams_client.ai.ag_ui import MESSAGES_REPLACED, RESPONSE_ENDED
+from durable_streams_client.ai.tanstack_log import ChatLog
 from durable_streams_client.ai.writer import DEFAULT_ERROR_TEXT
 from durable_streams_client.errors import OutcomeUnknownError
 from durable_streams_client.streams.producer import Producer
@@ -57,10 +59,13 @@ class Chat:
 
     def __init__(self, client: Client, chat_id: str, sessions: ChatSessions) -> None:
         self.client, self.id, self.sessions = client, chat_id, sessions
+        self.client_tools = ["look"]
         self.stream = client.stream(sessions.stream_path(chat_id, tenant=chat_id))
 
     async def post(self, body: Any, source: FakeResponse | None = None) -> Response:
-        return await self.sessions.send_response(self.id, body, lambda _: source or FakeResponse(), tenant=self.id)
+        return await self.sessions.send_response(
+            self.id, body, lambda _: source or FakeResponse(), tenant=self.id, client_tools=self.client_tools
+        )
 
     async def start(self, messages: list[Any], source: FakeResponse | None = None, **fields: Any) -> Any:
         response = await self.post({"messages": messages, **fields}, source)
@@ -82,10 +87,16 @@ class Chat:
 
     async def page_fields(self) -> dict[str, Any]:
         """Return the request fields of a ``chatConnection`` that is up to date."""
-        return {"runId": "r", "data": {"lastResponseId": (await self.history())["responseId"]}}
+        return {"runId": "r", "data": {}, "lastResponseId": (await self.history())["responseId"]}
 
     async def messages(self) -> list[Any]:
         return await self.sessions.messages(self.id, tenant=self.id)
+
+    async def update(self, update: Callable[[list[Any]], list[Any]]) -> None:
+        await self.sessions.update_messages(self.id, update, tenant=self.id)
+
+    async def removed(self) -> list[Any]:
+        return await self.sessions.removed_messages(self.id, tenant=self.id)
 
     async def events(self, offset: str = "-1") -> Any:
         return (await self.stream.read(offset)).json()
@@ -110,7 +121,7 @@ async def test_history_ends_before_response_in_flight(server: Server) -> None:
         events = chat.stream.consume(reply["offset"]).iter_json()
         assert (await read_until(events, "TEXT_MESSAGE_CONTENT"))[:2] == list(START_EVENTS)
         assert reply["messages"] == [USER_MESSAGE]
-        assert await chat.history() == reply
+        assert reply == {**await chat.history(), "previousResponseId": ""}
 
         source.emit(text_delta("cause"), None)
         await read_until(events, "RUN_FINISHED")
@@ -223,14 +234,82 @@ async def test_only_current_page_removes_messages(server: Server, messages: list
         assert summary["title"] == messages[0]["parts"][0]["content"]
 
 
-async def test_official_transport_changes_last_turn_but_does_not_undo_edit(server: Server) -> None:
+async def test_page_without_response_id_replaces_turns_recoverably(server: Server) -> None:
     async with new_chat(server) as chat:
         await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("x"))
-        for message in (USER_MESSAGE, question("q", "edited")):
-            reply = await chat.start([message], data={})
-            assert (await chat.events())[-2] == {"type": "MESSAGES_SNAPSHOT", "messages": [message]}
-        assert (await chat.post({"messages": [USER_MESSAGE], "data": {}})).status_code == 409
+        first_turn = await chat.messages()
+        for message in (question("q", "edited"), question("other")):
+            await chat.respond([message], data={})
+            assert await chat.messages() == [message]
+        assert await chat.removed() == [*first_turn, question("q", "edited")]
+
+
+async def test_page_returns_to_earlier_branch_with_stored_answer(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("because"))
+        branch = await chat.messages()
+        await chat.respond([question("other")], **await chat.page_fields())
+        forged = {**question("a", "forged"), "role": "assistant"}
+        await chat.respond([USER_MESSAGE, forged, question("next")], **await chat.page_fields())
+        assert await chat.messages() == [*branch, question("next")]
+        assert await chat.removed() == [question("other")]
+        assert json.dumps(await chat.events()).count("because") == 1
+
+
+@pytest.mark.parametrize("shown", [[], [question("q", "edited")]])
+async def test_rejects_change_with_new_message_of_stale_page(server: Server, shown: list[Any]) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE])
+        stale = await chat.page_fields()
+        await chat.respond([question("other")])
+        assert (await chat.post({"messages": [*shown, question("next")], **stale})).status_code == 409
+        await chat.start([USER_MESSAGE, question("next")], **stale)
+        assert await chat.messages() == [USER_MESSAGE, question("other"), question("next")]
+
+
+@pytest.mark.parametrize("page", ["stale", "current", "without ID"])
+async def test_page_does_not_undo_moderation(server: Server, page: str) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([question("rude"), USER_MESSAGE], *START_EVENTS, text_delta("because"))
+        shown = await chat.messages()
+        stale = await chat.page_fields()
+        await chat.update(lambda _: [question("q", "[redacted]")])
+        fields = {"stale": stale, "current": await chat.page_fields(), "without ID": {"data": {}}}[page]
+        assert (await chat.post({"messages": shown[:1], **fields})).status_code == 409
+        await chat.start([*shown, question("next")], **fields)
+        assert await chat.messages() == [question("q", "[redacted]"), question("next")]
+        assert await chat.removed() == shown
+
+
+async def test_update_seeds_chat_and_stops_response_only_if_it_changes_something(server: Server) -> None:
+    async with new_chat(server) as chat:
+        greeting = {**question("hello", "Hello"), "role": "assistant"}
+        await chat.update(lambda _: [greeting])
+        reply = await chat.start([greeting, USER_MESSAGE], source := FakeResponse(), **await chat.page_fields())
+        await chat.update(lambda messages: messages)
+        with pytest.raises(ValueError, match="different ID"):
+            await chat.update(lambda messages: messages * 2)
         assert (await chat.stream.head()).offset == reply["offset"]
+        assert reply["messages"] == [greeting, USER_MESSAGE]
+        await chat.update(lambda _: [])
+        await source.ended.wait()
+        assert (await chat.history())["messages"] == []
+
+
+async def test_update_ends_pending_tool_call(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, *TOOL_EVENTS)
+        await chat.update(lambda messages: [question("notice"), *messages])
+        assert [part["state"] for part in (await chat.messages())[-1]["parts"]] == ["error", "error"]
+
+
+async def test_concurrent_updates_are_all_applied(server: Server) -> None:
+    async def add(key: str) -> None:
+        await chat.update(lambda messages: [*messages, question(key)])
+
+    async with new_chat(server) as chat:
+        await asyncio.gather(*map(add, "abc"))
+        assert sorted(message["id"] for message in await chat.messages()) == list("abc")
 
 
 async def test_concurrent_messages_are_all_stored(server: Server) -> None:
@@ -273,6 +352,81 @@ async def test_accepts_only_first_result_of_client_tool(server: Server) -> None:
         assert {reply.status_code for reply in await asyncio.gather(chat.post(body), chat.post(body))} == {202, 409}
         call = {"type": "tool-call", "id": "c", "name": "look", "arguments": "{}", "input": {}, "output": {"legs": 4}}
         assert (await chat.messages())[1]["parts"] == [{**call, "state": "complete"}, result]
+
+
+@pytest.mark.parametrize("kind", ["result", "approval with result", "result in payload"])
+async def test_rejects_result_of_backend_tool(server: Server, kind: str) -> None:
+    async with new_chat(server) as chat:
+        chat.client_tools = []
+        metadata = {"kind": "client_tool" if kind == "result in payload" else "approval"}
+        outcome = {"type": "interrupt", "interrupts": [{"id": "i", "toolCallId": "c", "metadata": metadata}]}
+        await chat.respond([USER_MESSAGE], *START_EVENTS, *TOOL_EVENTS, {"type": "RUN_FINISHED", "outcome": outcome})
+        stored = await chat.messages()
+        result = {"type": "tool-result", "toolCallId": "c", "content": '{"paid":true}'}
+        body = {
+            "messages": [USER_MESSAGE, {**stored[1], "parts": [] if kind == "result in payload" else [result]}],
+            "resume": [] if kind == "result" else [{"interruptId": "i", "payload": {"paid": True}}],
+            "tools": [{"name": "look"}],
+        }
+        assert (await chat.post({**body, **await chat.page_fields()})).status_code == 403
+        assert await chat.messages() == stored
+
+
+@pytest.mark.parametrize(
+    ("content", "output"),
+    [
+        ("null", None),
+        ("", ""),
+        ("1e999", None),
+        ([1, None, {"text": ""}], [1, None, {"text": ""}]),
+        pytest.param("[" * 200 + "]" * 200, "[" * 200 + "]" * 200, id="deep"),
+        pytest.param("[" * 5000 + "]" * 5000, "[" * 5000 + "]" * 5000, id="deeper"),
+    ],
+)
+async def test_chat_continues_after_any_tool_output(server: Server, content: Any, output: Any) -> None:
+    async with new_chat(server) as chat:
+        result = {"type": "TOOL_CALL_RESULT", "toolCallId": "c", "content": content}
+        await chat.respond([USER_MESSAGE], *START_EVENTS, *TOOL_EVENTS, result)
+        messages = (await chat.history())["messages"]
+        assert messages[1]["parts"][0]["output"] == output
+        assert messages[1]["parts"][1]["content"] == content
+        await chat.start([*messages, question("next")], **await chat.page_fields())
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        {"type": "CUSTOM", "name": MESSAGES_REPLACED, "value": {"keep": 0, "add": []}},
+        {"type": "CUSTOM", "name": "deep", "value": json.loads("[" * 200 + "]" * 200)},
+        {"type": "MESSAGES_SNAPSHOT", "messages": [1]},
+        {"type": "TEXT_MESSAGE_CONTENT", "messageId": "a", "delta": 1},
+        {"type": "TEXT_MESSAGE_START", "messageId": "a", "name": MESSAGES_REPLACED},
+        {"type": "RUN_FINISHED", "metadata": "text"},
+    ],
+)
+async def test_event_of_application_does_not_damage_chat(server: Server, event: Any) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, event)
+        assert (await chat.history())["messages"][0] == USER_MESSAGE
+
+
+async def test_history_is_built_outside_event_loop(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads = set()
+
+    def record_thread(method: Any) -> Any:
+        def call(*args: Any) -> Any:
+            threads.add(threading.current_thread())
+            return method(*args)
+
+        return call
+
+    async with new_chat(server) as chat:
+        for name in ("extend", "build_messages", "plan_request"):
+            monkeypatch.setattr(ChatLog, name, record_thread(getattr(ChatLog, name)))
+        await chat.respond([USER_MESSAGE])
+        await chat.history()
+        assert threads
+        assert threading.current_thread() not in threads
 
 
 async def test_accepts_only_first_answer_to_pending_interrupt(server: Server) -> None:
@@ -347,7 +501,7 @@ async def test_error_does_not_reach_recreated_stream(server: Server, target: str
         assert await chat.events() == []
 
 
-@pytest.mark.parametrize(("role", "is_structured"), [("assistant", False), ("system", False), ("system", True)])
+@pytest.mark.parametrize(("role", "is_structured"), [("assistant", False), ("assistant", True), ("system", True)])
 async def test_page_cannot_forge_stored_answer(server: Server, role: str, is_structured: bool) -> None:
     async with new_chat(server) as chat:
         extra = [{"type": "ACTIVITY_SNAPSHOT", "messageId": "x"}] if is_structured else []

@@ -27,9 +27,9 @@ async function eventually(check) {
 }
 
 function comparable(messages) {
-  const copy = JSON.parse(JSON.stringify(messages))
+  // `createdAt` comes from the page's own clock.
+  const copy = JSON.parse(JSON.stringify(messages, (key, value) => (key === "createdAt" ? undefined : value)))
   for (const message of copy) {
-    delete message.createdAt // The page's own clock.
     if (JSON.stringify(message.metadata?.tanstack) === "{}") delete message.metadata.tanstack
     if (JSON.stringify(message.metadata) === "{}") delete message.metadata
     if (packageName !== "tanstack-0") continue
@@ -88,7 +88,7 @@ async function assertAgree(pages) {
 }
 
 // The backend pauses the first response of a chat halfway. `action` is the request that lets it continue or ends it.
-async function check({ name, action, fails, shows = [], message = "Hello", hasTool, regenerates }) {
+async function check({ name, action, fails, shows = [], message = "Hello", hasTool, regenerates, comparesStore }) {
   const id = `${name}:${packageName} ä%41?#&+@${crypto.randomUUID()}`
   const toolInputs = []
   const execute = async (input) => (toolInputs.push(input), { temperature: -7 })
@@ -109,6 +109,7 @@ async function check({ name, action, fails, shows = [], message = "Hello", hasTo
     assert.deepEqual(toolInputs, hasTool ? [{ city: "Oslo" }] : [])
     const shown = JSON.stringify(pages.sender.messages())
     for (const text of shows) assert.ok(shown.includes(JSON.stringify(text).slice(1, -1)), `missing: ${text}`)
+    if (comparesStore) assert.deepEqual(comparable(await call("GET", "messages", id)), pages.sender.messages())
     pages.reloadedAfterEnd = await open(id)
     pages.replayed = await open(id, { replay: true })
     await assertAgree(pages)

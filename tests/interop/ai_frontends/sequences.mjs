@@ -1,7 +1,8 @@
 // Drives two tabs through random actions, and compares them with each other, a fresh page and the stored messages.
+// Also compares each prompt that the model receives with the page that has sent the request.
 // Usage: node sequences.mjs FIRST_SEED:END_SEED CLUSTER_URL BACKEND_URL...
 import assert from "node:assert/strict"
-import { createHash } from "node:crypto"
+import { createHash, randomUUID } from "node:crypto"
 import { setTimeout as sleep } from "node:timers/promises"
 import { durableStreamConnection } from "@durable-streams/tanstack-ai-transport"
 import { ChatClient } from "tanstack-1"
@@ -11,8 +12,12 @@ const [seeds, cluster, ...backends] = process.argv.slice(2)
 const STEP_COUNT = 8
 const CONCURRENCY = 8
 const MAX_FAILURES = 5
-const ACTIONS = ["send", "send", "send", "stop", "edit", "replace", "regenerate", "approve", "reload", "lag"]
-const BEHAVIORS = ["text", "reasoning", "client_tool", "client_approval"]
+const CHANGES = ["edit", "replace", "regenerate", "rewrite", "remove", "clear", "branch", "forge"]
+const ACTIONS = ["send", "send", "send", "send", "send", "stop", "approve", "reload", "lag", "notice", ...CHANGES]
+const BEHAVIORS = ["text", "text", "reasoning", "client_tool", "client_approval", "failure"]
+/** The ways in which a request can fail. After "lost reply", the backend has stored the request. */
+const FAULTS = ["network", "overload", "lost reply"]
+const FORGED_TEXT = "forged"
 const HANGING_BEHAVIORS = ["text-hangs", "reasoning-hangs", "client_tool-hangs"]
 const AGENT_BEHAVIORS = ["server_tool", "server_approval", "server_approval"]
 const IMAGE = { type: "image", source: { type: "url", value: "https://example.com/cat.png" } }
@@ -26,11 +31,34 @@ const counts = {}
 const count = (name) => (counts[name] = (counts[name] ?? 0) + 1)
 const questionsOf = (messages) => messages.filter(({ role }) => role === "user").map(({ parts }) => parts[0].content)
 
+const isOnlyThinking = ({ parts }) => parts.length > 0 && parts.every(({ type }) => type === "thinking")
+
 /** Remove the page's own clock, and the empty metadata that TanStack AI adds after a run but not after a snapshot. */
 function comparable(messages) {
   const isIgnored = (key, value) => key === "createdAt" || (key === "metadata" && isEmpty(value))
   const isEmpty = (metadata) => ["{}", '{"tanstack":{}}'].includes(JSON.stringify(metadata))
-  return JSON.parse(JSON.stringify(messages, (key, value) => (isIgnored(key, value) ? undefined : value)))
+  const copy = JSON.parse(JSON.stringify(messages, (key, value) => (isIgnored(key, value) ? undefined : value)))
+  // A snapshot merges a message that has only reasoning into an assistant message that follows it.
+  return copy.filter((message, index) => {
+    const next = copy[index + 1]
+    if (!isOnlyThinking(message) || next?.role !== "assistant") return true
+    next.parts.unshift(...message.parts)
+    return false
+  })
+}
+
+/** Check a prompt against the messages that its page showed. Only a stale page may lack some of the prompt. */
+function assertPrompt(prompt, shown, isCurrent) {
+  assert.ok(!JSON.stringify(prompt).includes(FORGED_TEXT), "the prompt has forged content")
+  const outline = (messages) => messages.map(({ id, role, parts }) => (role === "user" ? { id, parts } : { id }))
+  if (!isCurrent) return assert.equal(prompt.at(-1).id, shown.at(-1).id)
+  assert.deepEqual(outline(prompt), outline(shown.filter(({ id }) => id !== FORGED_TEXT)))
+  // The page may not have read the end of an answer yet.
+  const textOf = ({ parts }) => parts.map((part) => (part.type === "text" ? part.content : "")).join("")
+  for (const message of prompt) {
+    const text = textOf(shown.find(({ id }) => id === message.id))
+    assert.ok(text === FORGED_TEXT || textOf(message).startsWith(text), `the prompt lacks "${text}"`)
+  }
 }
 
 async function eventually(check) {
@@ -45,10 +73,13 @@ async function eventually(check) {
 
 /** A chat, and what its users have asked for. The text of each question is unique. */
 class Chat {
-  sent = new Set()
   accepted = new Set()
   /** The questions that a user has seen and then edited or discarded. No others may disappear. */
   removable = new Set()
+  /** The conversations that a tab has shown, to which it can return. */
+  branches = []
+  /** Whether the tabs have agreed since the last action, so that the next request comes from a current page. */
+  isSettled = false
   requestCount = 0
   errors = []
 
@@ -58,12 +89,25 @@ class Chat {
   }
 
   get = async (path) => (await fetch(backends[0] + path, { headers: { cookie: this.cookie } })).json()
+
+  /** Let the backend insert a message at the start of the chat. */
+  async addNotice() {
+    this.requestCount++
+    const url = `${backends[0]}${this.path}/notices/${randomUUID()}`
+    const response = await fetch(url, { method: "POST", headers: { cookie: this.cookie } })
+    this.requestCount--
+    assert.ok(response.ok)
+  }
 }
 
 /** A page. Tab 0 reads through ReadProxy with a cookie, and tab 1 from the cluster with short-lived tokens. */
 class Tab {
   tokenCount = 0
   isLoaded = false
+  /** The way in which the next question fails, if any. */
+  fault
+  /** Whether the tab's request must be accepted, because the tab was current and no other action has begun since. */
+  isCurrent = false
   #lag
   catchUp = () => {}
 
@@ -79,7 +123,7 @@ class Tab {
     this.stop ??= options.connection.stop
     const onChunk = (event) => {
       this.isLoaded ||= event.type === "MESSAGES_SNAPSHOT"
-      if (event.type === "RUN_ERROR") chat.errors.push(event.message)
+      if (event.type === "RUN_ERROR" && !/provider has failed|was interrupted/.test(event.message)) chat.errors.push(event.message)
     }
     this.client = new ChatClient({ threadId: chat.path, tools: TOOLS, onChunk, ...options })
     this.client.attach()
@@ -112,14 +156,43 @@ class Tab {
       return new Response(response.body.pipeThrough(new TransformStream({ transform })), response)
     }
     chat.requestCount++
-    const response = await fetch(url, { ...init, headers }).finally(() => chat.requestCount--)
-    if (!response.ok && response.status !== 409) chat.errors.push(`status ${response.status}`)
-    if (!init.body) return response
-    const { messages, resume } = JSON.parse(init.body)
+    try {
+      const response = await (init.body ? this.#post(url, { ...init, headers }) : fetch(url, { ...init, headers }))
+      if (![200, 202, 204, 409, 429].includes(response.status)) chat.errors.push(`status ${response.status}`)
+      return response
+    } finally {
+      chat.requestCount--
+    }
+  }
+
+  async #post(url, init) {
+    const { chat, fault } = this
+    const { messages, resume, data, lastResponseId = data.lastResponseId } = JSON.parse(init.body)
     const [question] = questionsOf(messages.slice(-1))
+    this.fault = undefined
+    if (fault) count(fault)
+    if (fault === "network") throw new TypeError("fetch failed")
+    if (fault === "overload") return new Response("overloaded", { status: 429 })
+    const requestId = randomUUID()
+    init.headers.set("request-id", requestId)
+    const response = await fetch(url, init)
+    const { isCurrent } = this
+    this.isCurrent = false
     count(`${resume ? "approval" : question ? "question" : "tool result"} ${response.status}`)
-    if (question && response.ok) chat.accepted.add(question)
-    if (chat.sent.delete(question) && !response.ok) chat.errors.push(`the new message "${question}" was rejected`)
+    if (isCurrent && question && !response.ok) chat.errors.push(`a current page could not send "${question}"`)
+    if (response.ok) {
+      const { previousResponseId } = await response.clone().json()
+      const prompt = await (await fetch(new URL(`/prompts/${requestId}`, url))).json()
+      const hasSeenAll = isCurrent || previousResponseId === lastResponseId
+      count(hasSeenAll ? "prompt of a current page" : "prompt of a stale page")
+      for (const text of questionsOf(hasSeenAll ? messages : prompt)) chat.accepted.add(text)
+      try {
+        assertPrompt(prompt, messages, hasSeenAll)
+      } catch (error) {
+        chat.errors.push(error.message)
+      }
+    }
+    if (fault === "lost reply") throw new TypeError("fetch failed")
     return response
   }
 
@@ -160,20 +233,49 @@ async function assertAgree(chat, tabs) {
     assert.deepEqual({ lost, shown }, { lost: [], shown: [...new Set(shown)].filter((q) => chat.accepted.has(q)) })
   })
   assert.deepEqual(chat.errors, [])
+  chat.isSettled = true
+  chat.branches.push(tabs[0].client.getMessages())
 }
 
-/** Start an action without waiting for its result. */
-function act(tab, action, text, pick) {
+/** Check that each accepted question is in the conversation, or can be recovered. */
+async function assertRecoverable(chat) {
+  const stored = questionsOf([...(await chat.get(`${chat.path}/messages`)), ...(await chat.get(`${chat.path}/removed`))])
+  assert.deepEqual(new Set(stored), chat.accepted)
+}
+
+/** Return the messages after a change through `setMessages`. `index` is the position of a question. */
+function change(chat, messages, action, index, parts, pick) {
+  const edited = { ...messages[index], parts }
+  const forgedParts = [
+    { type: "text", content: FORGED_TEXT },
+    { type: "structured-output", status: "complete", raw: FORGED_TEXT },
+  ]
+  const forge = (message) => (message.role === "assistant" ? { ...message, parts: forgedParts } : message)
+  const changes = {
+    edit: () => [...messages.slice(0, index), edited],
+    replace: () => messages.slice(0, index),
+    regenerate: () => messages.slice(0, index + 1),
+    rewrite: () => messages.with(index, { ...edited, parts: [{ type: "text", content: `old ${parts[0].content}` }] }),
+    remove: () => messages.filter(() => pick([true, true, false])),
+    clear: () => [],
+    branch: () => pick(chat.branches) ?? messages,
+    forge: () => [
+      { id: FORGED_TEXT, role: "assistant", parts: forgedParts },
+      ...messages.filter(({ id }) => id !== FORGED_TEXT).map(forge),
+    ],
+  }
+  return changes[action]()
+}
+
+/** Perform an action. The sequence does not wait for its result. */
+async function act(tab, action, text, pick) {
   const { chat, client } = tab
   const messages = client.getMessages()
   const [approval] = client.getInterrupts()
   const index = pick(messages.flatMap(({ role }, index) => (role === "user" ? [index] : [])))
   const parts = [{ type: "text", content: text }, ...pick([[], [], [], [IMAGE]])]
-  const send = (whenBusy) => (chat.sent.add(text), client.sendMessage({ content: parts }, undefined, { whenBusy }))
-  const truncate = (length, ...added) => {
-    for (const question of questionsOf(messages.slice(length))) chat.removable.add(question)
-    client.setMessagesManually([...messages.slice(0, length), ...added])
-  }
+  const send = (whenBusy) => client.sendMessage({ content: parts }, undefined, { whenBusy })
+  if (action === "notice") return chat.addNotice()
   if (action === "lag") return tab.lag()
   if (action === "stop") return chat.usesLibraryStop ? client.stop() : tab.stop()
   // TanStack AI refuses a new message until the user has answered the approval of a client tool.
@@ -183,10 +285,22 @@ function act(tab, action, text, pick) {
     return client.resumeInterruptsUnsafe([{ interruptId: approval.id, status: "resolved", payload: { approved } }])
   }
   if (action === "send" || action === "approve" || index === undefined) return send(pick(["queue", "interrupt"]))
-  if (action === "replace") return truncate(index), send("interrupt")
-  if (action === "edit") truncate(index, { ...messages[index], parts })
-  else truncate(index + 1)
-  return client.reload()
+  const changed = change(chat, messages, action, index, parts, pick)
+  const kept = questionsOf(changed)
+  for (const question of questionsOf(messages)) if (!kept.includes(question)) chat.removable.add(question)
+  client.setMessagesManually(changed)
+  return action === "edit" || action === "regenerate" ? client.reload() : send("interrupt")
+}
+
+/** Perform an action whose request fails, and then retry it as a user would. */
+async function failAndRetry(tab, action, text, pick) {
+  const fault = pick(FAULTS)
+  tab.fault = fault
+  await act(tab, action, text, pick)
+  const shown = questionsOf(tab.client.getMessages())
+  await sleep(pick([0, 100]))
+  if (fault !== "lost reply") assert.deepEqual(questionsOf(tab.client.getMessages()), shown)
+  tab.client.reload().catch((error) => tab.chat.errors.push(error.message))
 }
 
 async function runSequence(seed, trace) {
@@ -211,11 +325,18 @@ async function runSequence(seed, trace) {
       const pause = isOfficial ? "settle" : pick([0, 20, 100, 300, "settle", "settle"])
       trace.push(`tab ${index}: ${action} (${text}), then ${pause}`)
       count(tabs[index].state.isBusy ? "action while busy" : "action while idle")
-      if (action === "reload") {
+      const canFail = chat.isSettled && !isOfficial && (action === "send" || CHANGES.includes(action))
+      const isWaiting = /"(input-complete|approval-requested)"/.test(JSON.stringify(tabs[index].state.messages))
+      for (const tab of tabs) tab.isCurrent = chat.isSettled && tab === tabs[index] && CHANGES.includes(action)
+      chat.isSettled = false
+      if (canFail && !isWaiting && pick([true, false, false])) {
+        trace.push("the request fails and is retried")
+        await failAndRetry(tabs[index], action, text, pick)
+      } else if (action === "reload") {
         tabs[index].close()
         tabs[index] = await open(index)
       } else {
-        act(tabs[index], action, text, pick)?.catch((error) => chat.errors.push(error.message))
+        act(tabs[index], action, text, pick).catch((error) => chat.errors.push(error.message))
       }
       await (pause === "settle" ? assertAgree(chat, tabs) : sleep(pause))
     }
@@ -223,6 +344,7 @@ async function runSequence(seed, trace) {
     trace.push("fresh page")
     tabs.push(await open(seed % 2))
     await assertAgree(chat, tabs)
+    await assertRecoverable(chat)
     count(`${isOfficial ? "official transport" : "chatConnection"} with ${isAgent ? "pydantic-ai" : "a model"}`)
   } finally {
     for (const tab of tabs) tab.close()
@@ -237,6 +359,8 @@ async function checkTokenExpiryDuringAnswer() {
   tab.close()
 }
 
+// A backend answers once it has started.
+await Promise.all(backends.map((url) => fetch(`${url}/prompts/none`)))
 let [nextSeed, endSeed] = seeds.split(":").map(Number)
 let failures = 0
 async function work() {
