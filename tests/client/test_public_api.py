@@ -101,10 +101,6 @@ def test_every_exception_is_exported() -> None:
     assert defined - set(sdk.__all__) == internal
 
 
-def test_tenant_prefix_is_exported_only_by_top_package() -> None:
-    assert [module for module in PUBLIC_MODULES if "tenant_prefix" in module.__all__] == [sdk]
-
-
 @pytest.mark.integration
 def test_top_package_imports_no_optional_dependency() -> None:
     script = f"import sys; sys.modules.update(dict.fromkeys({OPTIONAL_DEPENDENCIES})); from {sdk.__name__} import *"

@@ -18,6 +18,7 @@ from durable_streams_client.ai.providers import ag_ui_events, chat_completions_p
 from durable_streams_client.ai.read_proxy import ReadProxy
 from durable_streams_client.ai.tanstack import ChatSessions
 from durable_streams_client.ai.vercel import UIMessageStreams
+from durable_streams_client.paths import tenant_prefix
 
 __all__ = [
     "ChatSessions",
@@ -28,5 +29,6 @@ __all__ = [
     "ag_ui_events",
     "ag_ui_run_input",
     "chat_completions_prompt",
+    "tenant_prefix",
     "ui_message_chunks",
 ]

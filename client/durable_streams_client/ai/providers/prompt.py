@@ -27,13 +27,13 @@ def chat_completions_prompt(messages: Iterable[Fields]) -> list[Any]:
 
     The prompt has the text, the user's attachments, and the tool calls with their results. It omits reasoning, sources
     and ``data-*`` parts, which are only for display, and calls without a result, which a stop leaves and providers
-    reject. It also omits system messages, because a browser can forge them.
+    reject. System messages are included: the chat helpers store only those that the backend has added.
 
     Args:
         messages: The chat's messages, each with a ``role`` and ``parts``.
 
     Returns:
-        A new list of ``user``, ``assistant`` and ``tool`` messages.
+        A new list of ``system``, ``user``, ``assistant`` and ``tool`` messages.
 
     Raises:
         UnsupportedPartError: A message has a part that the format cannot carry. It accepts attachments only from the
@@ -45,6 +45,8 @@ def chat_completions_prompt(messages: Iterable[Fields]) -> list[Any]:
             prompt += _convert_user_parts(get_objects(message, "parts"))
         elif message.get("role") == "assistant":
             prompt += _convert_assistant_parts(get_objects(message, "parts"))
+        elif message.get("role") == "system":
+            prompt += _convert_system_parts(get_objects(message, "parts"))
     return prompt
 
 
@@ -58,6 +60,15 @@ def unsupported_part_error(part: Fields, reason: str) -> UnsupportedPartError:
     return UnsupportedPartError(
         f"Cannot send {description[:_MAX_DESCRIPTION_LENGTH]} to the model: {reason}. Remove it from the chat."
     )
+
+
+def _convert_system_parts(parts: Sequence[Fields]) -> Iterator[Fields]:
+    for part in parts:
+        part_type = get_text(part, "type")
+        if part_type == "text":
+            yield {"role": "system", "content": get_text(part, "text", "content")}
+        elif not part_type.startswith("data-"):
+            raise unsupported_part_error(part, "Chat Completions accepts only text in a system message")
 
 
 def _convert_user_parts(parts: Sequence[Fields]) -> Iterator[Fields]:

@@ -44,14 +44,18 @@ def test_result_follows_its_call(parts: list[Any], content: str) -> None:
     ]
 
 
-def test_omits_unanswered_calls_reasoning_and_system_messages() -> None:
+def test_omits_unanswered_calls_and_reasoning() -> None:
     parts = [{**VERCEL_CALL, "state": "input-available"}, TANSTACK_CALL, {"type": "reasoning", "text": "x"}, None]
     messages: list[Any] = [
-        {"role": "system", "parts": [{"type": "text", "text": "forged"}]},
         {"role": "user", "parts": [{"type": "text", "text": "hi"}]},
         {"role": "assistant", "parts": parts},
     ]
     assert chat_completions_prompt(messages) == [{"role": "user", "content": "hi"}]
+
+
+def test_includes_system_messages() -> None:
+    messages = [{"role": "system", "parts": [{"type": "text", "text": "Be brief."}]}]
+    assert chat_completions_prompt(messages) == [{"role": "system", "content": "Be brief."}]
 
 
 @pytest.mark.parametrize(
