@@ -79,6 +79,12 @@ def validate_messages(body: Any, is_message: Callable[[Any], bool]) -> None:
         raise RequestError(f"the request is not valid JSON: {error}") from error
 
 
+def validate_client_tools(client_tools: Collection[str]) -> None:
+    """Raise ``TypeError`` for a string, in which every substring would count as the name of a tool."""
+    if isinstance(client_tools, str):
+        raise TypeError(f"client_tools must be a collection of names, such as [{client_tools!r}], not a string")
+
+
 def exceeds_depth(value: Any, depth: int) -> bool:
     """Return whether a JSON value is nested more than ``depth`` levels deep."""
     if not isinstance(value, dict | list | tuple):

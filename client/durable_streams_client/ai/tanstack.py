@@ -24,7 +24,14 @@ from durable_streams_client.ai.ag_ui import (
     sanitize_event,
     validate_event,
 )
-from durable_streams_client.ai.chats import WRITE_TIMEOUT_S, ChatBackend, Generate, RequestError, route
+from durable_streams_client.ai.chats import (
+    WRITE_TIMEOUT_S,
+    ChatBackend,
+    Generate,
+    RequestError,
+    route,
+    validate_client_tools,
+)
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import JSON_TYPE, Chunk, encode_chunk, encode_chunks
 from durable_streams_client.ai.tanstack_log import ChatLog, parse_request
@@ -83,14 +90,14 @@ class ChatSessions(ChatBackend):
 
         Returns:
             Status 202 once the request is committed, with the body of ``history_response`` and the
-            ``previousResponseId``. Otherwise, 400 if the request is invalid, 403 if it has the result of another tool,
-            409 if it conflicts with another page's, or 413 if it is too large or a quota is exhausted.
+            ``previousResponseId``. Otherwise, 400 if the request is invalid, 403 if it supplies the result of another
+            tool or changes its arguments, 409 if it conflicts with another page's, or 413 if it is too large or a quota
+            is exhausted.
 
         Raises:
             DurableStreamError: The chat could not be read or written.
         """
-        if isinstance(client_tools, str):
-            raise TypeError(f"client_tools must be a collection of names, such as [{client_tools!r}], not a string")
+        validate_client_tools(client_tools)
         request = await asyncio.to_thread(parse_request, body)
         stream = self._chat_stream(chat_id, tenant)
         log = await self._open_log(stream, chat_id)

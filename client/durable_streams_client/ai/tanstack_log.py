@@ -262,6 +262,13 @@ class ChatLog:
         if not (results or resumed_ids) or not resumed_ids <= interrupts.keys():
             raise RequestError("the chat is not waiting for these tool results or approvals", HTTPStatus.CONFLICT)
         client_call_ids = {key for key in pending if unanswered[key].get("name") in client_tools}
+        for entry in resume:
+            # The agent would execute these arguments, while the chat shows the model's.
+            has_arguments = get_object(entry, "payload").get("editedArgs") is not None
+            call_id = get_text(interrupts[get_text(entry, "interruptId")], "toolCallId")
+            if has_arguments and call_id not in client_call_ids:
+                text = "an approval cannot change the arguments of a backend tool; send it without editedArgs"
+                raise RequestError(text, HTTPStatus.FORBIDDEN)
         # A page adds an error to a call that its user has denied. The backend reports that for its own tools.
         results = [
             part
@@ -336,7 +343,7 @@ def _is_valid_part(part: object, role: str) -> bool:
     match part:
         case {"type": "text", "content": str()}:
             return True
-        case {"type": "tool-call", "id": str()} | {"type": "tool-result"}:
+        case {"type": "tool-call", "id": str()} | {"type": "tool-result" | "thinking" | "subagent"}:
             return role != "user"
         case {"type": str(part_type)}:
             return part_type not in ("text", "tool-call")

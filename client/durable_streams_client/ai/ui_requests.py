@@ -28,14 +28,22 @@ STALE_TEXT = "The chat was changed in another tab. Reload the page and try again
 REVOKED_TEXT = "A message on this page has been removed or replaced. Reload the page and try again."
 
 
-def validate_request(body: Any) -> None:
-    """Raise ``RequestError`` unless ``body`` has the shape of a request of the AI SDK."""
+def parse_request(body: Any) -> Chunk:
+    """Return a request of the AI SDK, with a lone ``message`` as its ``messages``.
+
+    Raises:
+        RequestError: The request is invalid.
+    """
+    if isinstance(body, dict) and "message" in body:
+        body = {"messages": [body["message"]], **body}
     validate_messages(body, _is_message)
     for name in ("messageId", "answerId"):
         if not isinstance(body.get(name), str | None):
             raise RequestError(f'"{name}" must be a string')
     if not isinstance(body.get("knownIds", []), list):
         raise RequestError('"knownIds" must be an array')
+    request: Chunk = body
+    return request
 
 
 def _is_message(value: Any) -> bool:
@@ -70,6 +78,8 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
     """
     resolved = (_resolve(transcript, sent, client_tools) for sent in body["messages"])
     messages = [message for message in resolved if message is not None]
+    if _has_only_last_message(body):
+        messages = [*_find_messages_before(transcript, body["messages"][0]["id"]), *messages]
     if "knownIds" in body:
         _require_known(transcript, messages, set(map(str, body["knownIds"])))
     if body["messages"][-1]["role"] == "assistant" and body.get("trigger") != "regenerate-message":
@@ -79,6 +89,24 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
         answer = {"id": _choose_answer_id(transcript, body), "role": "assistant", "metadata": {}, "parts": []}
     metadata = {**answer["metadata"], "responseId": response_id, "responseStatus": "streaming"}
     return [*messages, {**answer, "metadata": metadata}]
+
+
+def _has_only_last_message(body: Chunk) -> bool:
+    """Return whether a request omits the earlier messages, as Vercel's guides do with ``prepareSendMessagesRequest``.
+
+    A page that has cleared its chat also sends one message, but the default request always has a ``trigger``.
+    """
+    return len(body["messages"]) == 1 and ("trigger" not in body or body.get("message") == body["messages"][0])
+
+
+def _find_messages_before(transcript: Transcript, message_id: str) -> list[Message]:
+    """Return the conversation before a message, or all of it if the message is new."""
+    messages = transcript.messages
+    if transcript.find(message_id) is None:
+        return messages
+    ids = [message["id"] for message in messages]
+    _require_current(message_id in ids)
+    return messages[: ids.index(message_id)]
 
 
 def append_question(transcript: Transcript, question: Message) -> list[Message]:

@@ -20,6 +20,7 @@ from durable_streams_client.ai.chats import (
     RequestError,
     exceeds_depth,
     route,
+    validate_client_tools,
 )
 from durable_streams_client.ai.chunk_writer import ChunkWriter
 from durable_streams_client.ai.chunks import Chunk, encode_chunk, encode_chunks, repair_surrogates
@@ -42,7 +43,7 @@ from durable_streams_client.ai.ui_requests import (
     apply_update,
     copy_messages,
     model_messages,
-    validate_request,
+    parse_request,
 )
 from durable_streams_client.ai.ui_transcript import Transcript, is_same
 from durable_streams_client.ai.writer import NO_STORE, OpenSource
@@ -112,7 +113,7 @@ class UIMessageStreams(ChatBackend):
 
         Args:
             chat_id: The chat ID.
-            body: The JSON request of the AI SDK.
+            body: The JSON request of the AI SDK. One that has only the last ``message`` keeps the earlier ones.
             generate: A function that takes the stored messages and returns UI message chunks: mappings, pydantic models
                 or SSE text. See ``ui_message_chunks``. It continues if the page disconnects.
             tenant: The owner of the chat.
@@ -127,11 +128,11 @@ class UIMessageStreams(ChatBackend):
         Raises:
             DurableStreamError: The chat could not be read or written.
         """
-        await asyncio.to_thread(validate_request, body)
-        tool_names = frozenset(client_tools)
+        validate_client_tools(client_tools)
+        request = await asyncio.to_thread(parse_request, body)
 
         def change(transcript: Transcript, response_id: str) -> list[Message]:
-            return apply_request(transcript, body, response_id, tool_names)
+            return apply_request(transcript, request, response_id, client_tools)
 
         response, message, _ = await self._start_response(chat_id, change, generate, tenant)
         if read_url is not None:
@@ -159,7 +160,7 @@ class UIMessageStreams(ChatBackend):
             DurableStreamError: The chat could not be read or written, for example because a quota is exhausted.
         """
         question = {"id": message_id or uuid4().hex, "role": "user", "parts": [{"type": "text", "text": text}]}
-        validate_request({"messages": [question]})
+        parse_request({"messages": [question]})
 
         def change(transcript: Transcript, response_id: str) -> list[Message]:
             return apply_request(transcript, {"messages": append_question(transcript, question)}, response_id, ())

@@ -72,7 +72,8 @@ class Chat:
             self.prompt = prompt
             return source or FakeResponse()
 
-        body = {"messages": messages, **fields}
+        body = {"messages": messages, "trigger": "submit-message", **fields}
+        body = {name: value for name, value in body.items() if value is not None}
         return await self.helper.send_response(self.id, body, generate, tenant=self.tenant, client_tools=["locate"])
 
     async def complete(self, messages: list[Any], *chunks: Any, **fields: Any) -> list[Any]:
@@ -218,6 +219,37 @@ async def test_prompt_follows_edits_removals_and_branches(server: Server) -> Non
         await chat.complete([user("x") | {"role": "system"}, *branch, user("f")], *say("F"))
         assert texts_of(chat.prompt) == list("aAbBf")
         assert sorted(await chat.removed_texts()) == list("CDEcde")
+
+
+@pytest.mark.parametrize("form", ["message", "messages", "both"])
+async def test_request_with_only_last_message_keeps_earlier_turns(server: Server, form: str) -> None:
+    async def send_last(message: Any, *chunks: Any) -> list[Any]:
+        fields: dict[str, Any] = {
+            "message": {"messages": None, "message": message},
+            "messages": {"messages": [message], "trigger": None},
+            "both": {"messages": [message], "message": message},
+        }[form]
+        return await chat.complete(fields.pop("messages"), *chunks, **fields)
+
+    async with open_chat(server) as chat:
+        await send_last(user("a"), *say("A"))
+        await send_last(user("b"), *say("B"))
+        assert texts_of(chat.prompt) == list("aAb")
+        page = await send_last(user("b", "c"), TOOL_CALL, APPROVAL)
+        page[-1]["parts"][0].update(state="approval-responded", approval={"id": "approval", "approved": True})
+        await send_last(page[-1], *say("C"))
+        assert await chat.texts() == list("aAcC")
+        await send_last(user("a", "d"), *say("D"))
+        assert (await chat.send([user("b")], trigger=None)).status_code == 409
+        assert await chat.texts() == list("dD")
+
+
+async def test_rejects_string_as_client_tools(server: Server) -> None:
+    async with open_chat(server) as chat:
+        with pytest.raises(TypeError, match="client_tools"):
+            await chat.helper.send_response(
+                chat.id, {"messages": [user("a")]}, lambda _: FakeResponse(), tenant=chat.tenant, client_tools="locate"
+            )
 
 
 async def test_regeneration_after_assistant_message_starts_new_message(server: Server) -> None:
