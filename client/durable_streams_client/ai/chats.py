@@ -51,7 +51,7 @@ class ChatSummary(TypedDict):
     id: str
     """The chat ID."""
     title: str
-    """The first 100 characters of the chat's first message."""
+    """The first 100 characters of the chat's first user message."""
     updated_at_ms: int
     """The time of the last change, in Unix milliseconds."""
 
@@ -74,7 +74,9 @@ def validate_messages(body: Any, is_message: Callable[[Any], bool]) -> None:
     if exceeds_depth(body, MAX_DEPTH):
         raise RequestError(f"the request must not be nested more than {MAX_DEPTH} levels deep")
     try:
-        encode_chunk(body)
+        # The encoder holds the GIL, so one call for a large chat would stall the event loop even from a thread.
+        for value in ({**body, "messages": []}, *messages):
+            encode_chunk(value)
     except ValueError as error:
         raise RequestError(f"the request is not valid JSON: {error}") from error
 
@@ -252,7 +254,7 @@ class ChatBackend(ResponseWriter, ABC):
             await stream.create(ttl_s=self._ttl_s, timeout_s=WRITE_TIMEOUT_S)
 
     async def _set_title(self, stream: Stream, text: str) -> None:
-        """Store the text of a chat's first message for ``list_chats``."""
+        """Store the text of a chat's first user message for ``list_chats``."""
         title = repair_surrogates(text[:MAX_TITLE_CHARACTERS])
         with contextlib.suppress(DurableStreamError):  # The message is stored, so its request must not fail.
             await stream.replace_metadata({"title": title}, timeout_s=WRITE_TIMEOUT_S)

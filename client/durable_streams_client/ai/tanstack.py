@@ -106,7 +106,8 @@ class ChatSessions(ChatBackend):
 
         async def plan() -> list[Chunk]:
             events = await asyncio.to_thread(log.plan_request, request, client_tools)
-            return [*events, marker(RESPONSE_STARTED, sink.producer.id)]
+            # Only chatConnection sends `runId`.
+            return [*events, {**marker(RESPONSE_STARTED, sink.producer.id), "byChatConnection": "runId" in request}]
 
         try:
             await sink.acquire_lease()

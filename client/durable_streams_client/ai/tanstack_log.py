@@ -78,8 +78,9 @@ class ChatLog:
 
     @property
     def title(self) -> str:
-        """The text of the first message."""
-        return " ".join(get_text(part, "content") for part in _iter_parts(self._builder.messages[:1], "text"))
+        """The text of the first user message."""
+        questions = [message for message in self._builder.messages if message["role"] == "user"]
+        return " ".join(get_text(part, "content") for part in _iter_parts(questions[:1], "text"))
 
     def extend(self, events: Iterable[Chunk], next_offset: Offset) -> None:
         """Apply the events between ``tail`` and ``next_offset``."""
@@ -93,6 +94,7 @@ class ChatLog:
             if is_marker(event, RESPONSE_STARTED):
                 self._latest_start = Checkpoint(len(self._events), self.tail, count, event["value"])
                 self._terminal = {}
+                self._has_chat_connection |= bool(event.get("byChatConnection"))
                 self.starts[event["value"]] = self._latest_start
             elif event.get("type") in TERMINAL_TYPES:
                 self._terminal = event
@@ -105,7 +107,6 @@ class ChatLog:
         self._builder.apply(event)
         self._library_start = None  # A page cannot replay this event.
         if not event["value"].get("byBackend"):
-            self._has_chat_connection = True
             return
         current = _index(self._builder.messages)
         for key, override in self._overrides.items():

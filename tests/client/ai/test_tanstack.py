@@ -296,6 +296,21 @@ async def test_update_seeds_chat_and_stops_response_only_if_it_changes_something
         assert (await chat.history())["messages"] == []
 
 
+async def test_update_does_not_copy_messages_of_chat_connection(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.respond([USER_MESSAGE], *START_EVENTS, text_delta("rude"), **await chat.page_fields())
+        await chat.update(lambda messages: messages[:1])
+        assert json.dumps(await chat.events()).count("why?") == 1
+
+
+async def test_title_is_first_question_rather_than_greeting(server: Server) -> None:
+    async with new_chat(server) as chat:
+        await chat.update(lambda _: [{**question("hello", "Hello"), "role": "assistant"}])
+        await chat.respond([USER_MESSAGE])
+        (summary,) = await chat.sessions.list_chats(tenant=chat.id)
+        assert summary["title"] == "why?"
+
+
 async def test_update_ends_pending_tool_call(server: Server) -> None:
     async with new_chat(server) as chat:
         await chat.respond([USER_MESSAGE], *START_EVENTS, *TOOL_EVENTS)
