@@ -82,7 +82,10 @@ def apply_request(transcript: Transcript, body: Chunk, response_id: str, client_
         messages = [*_find_messages_before(transcript, body["messages"][0]["id"]), *messages]
     if "knownIds" in body:
         _require_known(transcript, messages, set(map(str, body["knownIds"])))
-    if body["messages"][-1]["role"] == "assistant" and body.get("trigger") != "regenerate-message":
+    is_regeneration = body.get("trigger") == "regenerate-message"
+    if not is_regeneration:
+        _require_last_message_as_target(body)
+    if body["messages"][-1]["role"] == "assistant" and not is_regeneration:
         _validate_continuation(transcript, body, client_tools)
         answer = messages.pop()
     else:
@@ -195,6 +198,16 @@ def _require_known(transcript: Transcript, messages: list[Message], known_ids: s
         _require_current(message["id"] in kept_ids or message["id"] in known_ids or _response_id(message) in known_ids)
 
 
+def _require_last_message_as_target(body: Chunk) -> None:
+    """Reject a request that names an earlier answer, because the page would add the new response to that message.
+
+    Version 7 of the AI SDK sends such a request if a later turn has followed an approval.
+    """
+    for message in body["messages"][:-1]:
+        if message["role"] == "assistant" and message["id"] == body.get("messageId"):
+            raise RequestError("Only the newest message can be continued.", HTTPStatus.CONFLICT)
+
+
 def _validate_continuation(transcript: Transcript, body: Chunk, client_tools: Container[str]) -> None:
     sent = body["messages"][-1]
     stored = transcript.find(sent["id"])
@@ -203,8 +216,6 @@ def _validate_continuation(transcript: Transcript, body: Chunk, client_tools: Co
     _require_current(stored["metadata"]["responseStatus"] != "streaming")
     if "knownIds" not in body:  # A page sends tool results by itself, which must not remove another tab's turns.
         _require_current(transcript.messages[-1:] == [stored])
-    if body.get("messageId") not in (None, sent["id"]):
-        raise RequestError("Only the newest message can be continued.", HTTPStatus.CONFLICT)
     for part, answer in _pending_calls(stored, sent):
         if answer.get("state") in ("output-available", "output-error") and tool_name(part) not in client_tools:
             raise RequestError(f"a page cannot supply the result of {tool_name(part)!r}, which is not in client_tools")

@@ -205,6 +205,15 @@ async def test_page_supplies_results_only_of_client_tools(server: Server) -> Non
         assert "paid" not in json.dumps(await chat.messages())
 
 
+async def test_rejects_continuation_of_earlier_answer(server: Server) -> None:
+    async with open_chat(server) as chat:
+        first = await chat.complete([user("a")], TOOL_CALL, APPROVAL)
+        second = await chat.complete([*first, user("b")], *say("B"))
+        for page in (second, second[:-1]):
+            assert (await chat.send(page, messageId=first[1]["id"])).status_code == 409
+        assert await chat.messages() == second
+
+
 async def test_prompt_follows_edits_removals_and_branches(server: Server) -> None:
     async with open_chat(server) as chat:
         first = await chat.complete([user("a")], *say("A"))

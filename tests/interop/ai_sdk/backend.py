@@ -23,6 +23,7 @@ from durable_streams_client.ai import ReadProxy, UIMessageStreams, ui_message_ch
 from tests.client.ai.corpus import STREAMS
 from tests.support.asgi_server import serving
 
+TENANTS = "tenants/"
 TENANT = "alice"
 RECORDINGS = {stream.name: stream.events for stream in STREAMS}
 ARGUMENT_DELTAS = ['{"city":"Os', 'lo"}']
@@ -58,7 +59,7 @@ def question_of(messages: list[Any]) -> str:
 
 def plan(messages: list[Any]) -> tuple[str, str, list[str]]:
     """Return the kind, the ending and the text deltas of the next response."""
-    question = question_of(messages)
+    question = question_of(messages) or "text ends 0"  # A page can remove the question while a tool runs.
     kind, ending, number = question.split()
     is_continuation = messages[-1]["role"] == "assistant"
     if kind.endswith("_tool") and not is_continuation and int(number) % 2 and ending != "dies":
@@ -102,7 +103,7 @@ def generate_with_pydantic_ai(messages: list[Any]) -> AsyncIterator[Any]:
 
 async def main(target: str, read_url: str, key: str) -> None:
     app = FastAPI()
-    token = tokens.mint(key, allow=["create+append+read+delete+list:tenants/"])
+    token = tokens.mint(key, create=TENANTS, append=TENANTS, read=TENANTS, delete=TENANTS, list=TENANTS)
 
     def options(request: Request) -> dict[str, Any]:
         read_urls = {"default": None, "direct": read_url, "proxied": f"{request.base_url}streams"}

@@ -1,6 +1,6 @@
 // Runs random sequences of user actions in two tabs. A seed fixes the choices, but not the interleaving.
 import assert from "node:assert/strict"
-import { createHash } from "node:crypto"
+import { createHash, randomUUID } from "node:crypto"
 import { setTimeout as sleep } from "node:timers/promises"
 import { assertFreshLoadShows, config, eventually, Page, statusOf, stopResponse, storedMessages } from "./page.mjs"
 import { removedMessages, textOf, withText } from "./page.mjs"
@@ -32,7 +32,7 @@ class Sequence {
     this.seed = seed
     this.mode = this.pick(["stock", "stock", "synced", "synced", "direct"])
     this.options = {
-      id: `sequence-${seed}`,
+      id: `sequence-${seed}-${randomUUID()}`,
       version: this.pick([6, 7]),
       model: this.pick(["scripted", "scripted", "scripted", "pydantic-ai"]),
       transport: this.mode === "direct" ? "direct" : "default",
@@ -69,8 +69,9 @@ class Sequence {
     const page = (this.tabs[tab] = new Page(this.options))
     this.allPages.push(page)
     page.branches = []
-    page.onSent = ({ body: { messages, trigger }, status, prompt, startedAt }) => {
+    page.onSent = ({ body: { messages, messageId, trigger }, status, prompt, startedAt }) => {
       const last = messages.at(-1)
+      page.hasContinuedEarlierMessage = trigger === "submit-message" && ![undefined, last.id].includes(messageId)
       if (status === 200) this.accepted.push({ page, messages, prompt, startedAt, endedAt: performance.now() })
       this.trace.push(`  ${status ?? "lost"} in tab ${tab} for ${last.role === "user" ? textOf(last) : "a continuation"}`)
       count(`${status ?? "lost"} for ${last.role} messages`)
@@ -107,11 +108,18 @@ class Sequence {
     let hasFailed = status !== 200 || (loss && !page.nextLoss)
     page.nextLoss = undefined
     for (let delayMs = 100; hasFailed; delayMs *= 2) {
-      assert.ok([undefined, 200].includes(status) || (status === 409 && this.mode !== "stock"), `status ${status}`)
+      const mayConflict = this.mode !== "stock" || page.hasContinuedEarlierMessage
+      assert.ok([undefined, 200].includes(status) || (status === 409 && mayConflict), `status ${status}`)
       await sleep(delayMs)
-      if (page.chat.lastMessage?.role !== "user") return // `syncChat` has loaded a newer conversation.
+      const retries = [() => page.chat.regenerate(), () => page.chat.sendMessage()]
+      if (page.chat.lastMessage?.role !== "user") {
+        // Either `syncChat` has loaded a newer conversation, or an answer in flight has followed the unsent change.
+        const stored = await storedMessages(page.chat.id)
+        if (this.mode === "stock" || questionTexts(page.chat.messages).join() === questionTexts(stored).join()) return
+        retries.pop()
+      }
       count("retries")
-      status = await attempt(this.pick([() => page.chat.regenerate(), () => page.chat.sendMessage()]))
+      status = await attempt(this.pick(retries))
       hasFailed = status !== 200
     }
   }
@@ -258,7 +266,8 @@ function assertPromptMatchesPage({ messages, prompt }, everything) {
       continue
     }
     // The store can have more of an answer than the page.
-    assert.ok(textOf(message) === "forged" || text.startsWith(textOf(message)), `${text} differs from the page`)
+    const difference = `the prompt has "${text}" for ${message.id}, but the page has ${JSON.stringify(messages)}`
+    assert.ok(textOf(message) === "forged" || text.startsWith(textOf(message)), difference)
     assert.ok(everything.some((stored) => stored.id === message.id && textOf(stored).startsWith(text)), text)
   }
   count("comparisons of a prompt")
