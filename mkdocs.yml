@@ -103,6 +103,7 @@ nav:
       - reference/multiplexed-reads.md
       - reference/http-operations.md
       - reference/errors.md
+      - reference/tokens.md
       - reference/limits.md
       - reference/metrics.md
       - reference/grpc.md

@@ -278,17 +278,18 @@ class Client:
                 yield event
 
     async def revoke_tokens(self, subject: str, *, timeout_s: float | None = None) -> None:
-        """Revoke every token that was minted for a subject before this call, by this machine's clock.
+        """Revoke every token that was minted or issued for a subject before this call, by any issuer.
 
-        Within five seconds, all nodes and gateways reject these tokens and end their live reads. A token that is
-        minted after the call works at once. Static tokens and the tokens of other issuers are not affected.
+        Within five seconds, all nodes and gateways reject these tokens and end their live reads. The call takes about
+        a second, so that a token that is issued after it works at once, even if its ``iat`` claim has whole seconds.
 
         Args:
-            subject: The ``subject`` that was passed to ``tokens.mint``.
+            subject: The ``sub`` claim, which is the ``subject`` of ``tokens.mint``.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Raises:
-            BadRequestError: The subject is empty, or this machine's clock is off by more than five minutes.
+            BadRequestError: The subject is empty, or this machine's clock is off by more than five minutes. Also
+                raised if the subject names a credential that cannot be revoked, such as a static token.
             PermissionDeniedError: The client's token has neither the ``revoke`` nor the ``admin`` scope.
             OverloadedError: The revocation list is full.
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.

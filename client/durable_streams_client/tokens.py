@@ -102,7 +102,6 @@ def mint(
     now_s = datetime.now(UTC).timestamp()
     claims = {"iss": ISSUER, "iat": int(now_s), "exp": int(now_s + ttl_s) + 1, "scope": " ".join(scopes)}
     if subject:
-        # The fraction of a second tells a token from before a revocation from one that is minted right after it.
         claims |= {"sub": subject, "iat": now_s}
     signing_input = f"{_encode_segment({'alg': 'HS256', 'typ': 'JWT'})}.{_encode_segment(claims)}"
     return f"{signing_input}.{_encode_base64url(hmac.digest(key.encode(), signing_input.encode(), hashlib.sha256))}"

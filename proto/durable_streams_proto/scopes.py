@@ -13,6 +13,8 @@ TENANTS_PREFIX = "tenants/"
 """The streams of the tenant NAME are under ``tenants/NAME/``."""
 OPERATOR_SUBJECT = "operator"
 """The subject of the ``admin`` tokens that commands mint for themselves."""
+GATEWAY_SUBJECT = "gateway"
+"""The subject of the tokens that gateways mint for themselves."""
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 

@@ -36,7 +36,7 @@ _PATH_OPTIONS = {
     "--all": "allow all operations on PATH",
 }
 _MINT = "Print a signed token. Its bearer has the given access until it expires. No node is contacted."
-_REVOKE = "Revoke all tokens that have been minted for a subject so far. Requires the revoke or admin scope."
+_REVOKE = "Revoke all tokens that any issuer has issued for a subject so far. Requires the revoke or admin scope."
 
 
 def register(root: CommandParser) -> None:
@@ -61,8 +61,8 @@ def _configure(parser: CommandParser) -> None:
         metavar="FILE",
         help=f"the cluster's auth file (default {common.AUTH_FILE_ENV}, else {DEFAULT_FILE})",
     )
-    revoke = parser.add_command("revoke", "revoke the minted tokens of a subject")
-    revoke.add_argument("subject", metavar="SUBJECT", help="the --subject of the tokens")
+    revoke = parser.add_command("revoke", "revoke the tokens of a subject")
+    revoke.add_argument("subject", metavar="SUBJECT", help="the tokens' --subject, or sub claim")
     common.define_client_command(revoke, _revoke, _REVOKE, "examples:\n  durable-streams token revoke ann")
 
 

@@ -169,7 +169,7 @@ class Transport(Protocol):
         ...
 
     async def revoke_tokens(self, subject: str, issued_before_s: float, timeout_s: float) -> None:
-        """Revoke the minted tokens of a subject that were issued before a Unix time."""
+        """Revoke the tokens of a subject that were issued before a Unix time."""
         ...
 
     async def check_connection(self, timeout_s: float) -> None:

@@ -8,7 +8,7 @@ Modules:
     policy, reloader: The contents of ``auth-file``, reloaded when it changes.
     jwt_verifier, jwks: JWT verification, and the cache of issuers' public keys.
     revocation: Ends operations in progress that a new policy no longer allows.
-    revocation_list: The subjects whose minted tokens are revoked.
+    revocation_list: The subjects whose tokens are revoked.
     rate_limit: Request, byte and live-read limits per principal.
 
 May depend on ``api`` and lower layers.

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from durable_streams_cluster.auth.credential_ref import CredentialRef, fingerprint
 from durable_streams_cluster.auth.jwks import JwksCache
 from durable_streams_cluster.auth.jwt_verifier import (
+    LEEWAY_S,
     InvalidTokenError,
     UnknownKeyError,
     VerifiedClaims,
@@ -25,14 +26,14 @@ from durable_streams_cluster.auth.policy import BUILTIN_ISSUER, Issuer, Policy, 
 from durable_streams_cluster.auth.principal import NO_EXPIRY, PolicyEpoch, Principal, UsageCounters
 from durable_streams_cluster.auth.rate_limit import PrincipalLimits, RateLimiter
 from durable_streams_cluster.auth.revocation import RevocationMonitor
-from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, RevocationList, revocation_key
+from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, MAX_CLOCK_SKEW_S, RevocationList, revocation_key
 from durable_streams_cluster.auth.scopes import Scopes
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Unauthenticated
 from durable_streams_cluster.common.named_limits import Limit, LimitRegistry, Usage, fullest
 from durable_streams_cluster.telemetry.metrics import Metric, counter, gauge
 from durable_streams_cluster.telemetry.supervisor import Supervisor
-from durable_streams_proto.scopes import OPERATOR_SUBJECT
+from durable_streams_proto.scopes import GATEWAY_SUBJECT, OPERATOR_SUBJECT
 
 MAX_CACHED_PRINCIPALS = 10_000
 """Size of the principal cache. An evicted principal is authenticated again, which takes about 100 µs."""
@@ -69,6 +70,8 @@ class Authenticator:
         self.revocations = RevocationMonitor(self.resolve, supervisor)
         self.revocation_list = RevocationList()
         self.revocation_list.on_change += [self._end_subject_epochs, self.revocations.on_tokens_revoked]
+        self.latest_issued_at_s = 0.0
+        """The latest ``iat`` claim of a revocable token. It reveals an issuer whose clock is ahead."""
         self.counters: defaultdict[str, UsageCounters] = defaultdict(UsageCounters)
         """Usage counters by policy entry. There are few entries, so their names are safe as metric labels."""
         self.on_change: list[Callable[[], None]] = []
@@ -80,9 +83,21 @@ class Authenticator:
         self.invalidate_principals()
 
     @property
-    def has_signing_key(self) -> bool:
-        """Whether the policy accepts minted tokens."""
-        return BUILTIN_ISSUER in self._policy.issuers
+    def accepts_jwts(self) -> bool:
+        """Whether the policy has a signing key or an external issuer."""
+        return bool(self._policy.issuers)
+
+    @property
+    def has_external_issuer(self) -> bool:
+        """Whether the policy accepts JWTs other than minted tokens."""
+        return any(name != BUILTIN_ISSUER for name in self._policy.issuers)
+
+    def is_irrevocable(self, name: str) -> bool:
+        """Return whether a credential to which the revocation list does not apply has this name or subject."""
+        if name in (GATEWAY_SUBJECT, OPERATOR_SUBJECT) and BUILTIN_ISSUER in self._policy.issuers:
+            return True
+        entries = (*self._policy.tokens.values(), *self._policy.certificates.values())
+        return any(entry.name in (name, f"token {name}", f"certificate {name}") for entry in entries)
 
     @property
     def has_owner_quotas(self) -> bool:
@@ -203,7 +218,7 @@ class Authenticator:
             scopes = issuer.scopes_for(credential.subject, claimed)
         except ValueError:
             return None
-        await self.revocation_list.check(credential)
+        await self.revocation_list.check(credential, allow_outdated=scopes.is_gateway)
         return self._make_jwt_principal(issuer, credential, scopes, NO_EXPIRY)
 
     async def _trusts_key(self, issuer: Issuer, key_fingerprint: str) -> bool:
@@ -250,8 +265,16 @@ class Authenticator:
         if _is_revocable(issuer, claims):
             key = revocation_key(claims.subject)
             credential = replace(credential, revocation_key=key, issued_at_s=claims.issued_at_s)
-            await self.revocation_list.check(credential)
+            self._record_issue_time(issuer, claims.issued_at_s)
+            await self.revocation_list.check(credential, allow_outdated=claims.scopes.is_gateway)
         return self._make_jwt_principal(issuer, credential, claims.scopes, claims.expires_at_ms)
+
+    def _record_issue_time(self, issuer: Issuer, issued_at_s: float) -> None:
+        """Track the latest issue time. Raise InvalidTokenError if it is so late that a logout would miss the token."""
+        max_skew_s = MAX_CLOCK_SKEW_S if issuer.name == BUILTIN_ISSUER else LEEWAY_S
+        if issued_at_s > self._clock.wall_ms() / 1000 + max_skew_s:
+            raise InvalidTokenError(f"token issue time (iat) is over {max_skew_s} s in the future; check the clocks")
+        self.latest_issued_at_s = max(self.latest_issued_at_s, issued_at_s)
 
     def _make_jwt_principal(
         self, issuer: Issuer, credential: CredentialRef, scopes: Scopes, expires_at_ms: float
@@ -291,11 +314,14 @@ class Authenticator:
 def _is_revocable(issuer: Issuer, claims: VerifiedClaims) -> bool:
     """Return whether the revocation list applies to a token.
 
-    Gateways and the operator's commands must work while the list is unreachable, and after a user with the same name
-    has logged out.
+    The tokens that gateways and the operator's commands mint for themselves must work while the list is unreachable,
+    and after a user with the same name has logged out.
     """
     is_operator = claims.scopes.is_admin and claims.subject == OPERATOR_SUBJECT
-    return issuer.name == BUILTIN_ISSUER and bool(claims.subject) and not (claims.scopes.is_gateway or is_operator)
+    is_gateway = claims.scopes.is_gateway and claims.subject == GATEWAY_SUBJECT
+    if issuer.name == BUILTIN_ISSUER and (is_operator or is_gateway):
+        return False
+    return bool(claims.subject)
 
 
 def _normalize_subject(subject: str) -> str:

@@ -1,4 +1,4 @@
-"""One process's copy of the subjects whose minted tokens are revoked. ``features.revocation`` keeps it up to date."""
+"""One process's copy of the subjects whose tokens are revoked. ``features.revocation`` keeps it up to date."""
 
 import asyncio
 from collections.abc import Callable
@@ -9,6 +9,8 @@ from durable_streams_cluster.common.errors import Unauthenticated, Unavailable
 
 ALL_SUBJECTS = "*"
 """The key of the cutoff that applies to every subject. It replaces the oldest entries of a full list."""
+MAX_CLOCK_SKEW_S = 300
+"""Maximum distance from this process's clock to that of a backend, including the time that it has spent on retries."""
 LOAD_WAIT_S = 3.0
 """Time for which a request waits for a process that has just started to load the list."""
 
@@ -54,16 +56,20 @@ class RevocationList:
         self.is_current = False
         self._notify(ALL_SUBJECTS)
 
-    async def check(self, credential: CredentialRef) -> None:
-        """Raise Unauthenticated if the credential is revoked, or Unavailable if that is unknown."""
+    async def check(self, credential: CredentialRef, *, allow_outdated: bool) -> None:
+        """Raise Unauthenticated if the credential is revoked, or Unavailable if that is unknown.
+
+        ``allow_outdated`` accepts the credential in the second case. Gateways need it to reach the other shards while
+        shard 0 is down.
+        """
         if not credential.revocation_key:
             return
-        if not (self.is_current or self._loaded.is_set()):
+        if not (allow_outdated or self.is_current or self._loaded.is_set()):
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._loaded.wait(), LOAD_WAIT_S)
         if credential.issued_at_s < self._cutoff_s(credential.revocation_key):
             raise Unauthenticated("token has been revoked; use one with a later issue time (iat)", has_credentials=True)
-        if not self.is_current:
+        if not (allow_outdated or self.is_current):
             raise Unavailable("cannot check whether the token is revoked: the list on shard 0 is unreachable")
 
     def _cutoff_s(self, key: str) -> float:

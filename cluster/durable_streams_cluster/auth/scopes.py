@@ -11,7 +11,7 @@ section 3.3).
 ``all:__ds/``             The internal streams of gateways.
 ``admin``                 Cluster administration: membership and leadership.
 ``proxy``                 Requests to upstream servers, with stored responses.
-``revoke``                Revocation of the minted tokens of any subject.
+``revoke``                Revocation of the tokens of any subject.
 ``delegate``              Reads on behalf of users, who each have their own limits.
 ========================  ============================================================
 """

@@ -5,7 +5,7 @@
 - ``yjs``: collaborative Yjs documents.
 - ``state``: streams of change events (Durable State).
 - ``proxy``: upstream HTTP responses recorded as streams.
-- ``revocation``: revocation of minted tokens by subject.
+- ``revocation``: revocation of tokens by subject.
 - ``console``: the web console.
 
 Each subpackage defines ``FEATURE`` in its ``wiring`` module and has one line in ``server.features``. To remove a

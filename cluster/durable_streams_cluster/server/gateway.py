@@ -47,6 +47,7 @@ from durable_streams_cluster.telemetry.metrics import Metrics
 from durable_streams_cluster.telemetry.supervisor import Supervisor, Task
 from durable_streams_cluster.telemetry.tracing import create_span_factory
 from durable_streams_cluster.transport.broadcast import Broadcaster
+from durable_streams_proto.scopes import GATEWAY_SUBJECT
 from durable_streams_proto.v1.streams_pb2 import TopologyResponse
 
 log = logging.getLogger(__name__)
@@ -145,7 +146,9 @@ class GatewayTokenProvider:
         """Return the current token. If the auth file no longer has a signing key, return the last token."""
         key, now_ms = self._security.signing_key, self._clock.monotonic_ms()
         if key is not None and (key != self._key or now_ms - self._issued_at_ms > TOKEN_TTL_S * 1000 / 2):
-            self._token = tokens.mint(key, all=["*", "__ds/"], allow=["admin"], subject="gateway", ttl_s=TOKEN_TTL_S)
+            self._token = tokens.mint(
+                key, all=["*", "__ds/"], allow=["admin"], subject=GATEWAY_SUBJECT, ttl_s=TOKEN_TTL_S
+            )
             self._key, self._issued_at_ms = key, now_ms
         return self._token
 

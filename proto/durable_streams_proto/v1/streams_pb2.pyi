@@ -1922,8 +1922,8 @@ class RevokeRequest(_message.Message):
     subject: _builtins.str
     """The `sub` claim of the tokens."""
     issued_before: _builtins.float
-    """Tokens with an earlier `iat` claim are revoked. Send the current time of the clock that mints them, in Unix seconds,
-    which also makes the request idempotent. It must be within five minutes of the server's time, which is the default.
+    """The current time of the clock that mints the tokens, in Unix seconds. The tokens of that whole second are revoked
+    too. It must be within five minutes of the server's time, which is the default.
     """
     def __init__(
         self,

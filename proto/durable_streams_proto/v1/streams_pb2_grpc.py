@@ -796,7 +796,7 @@ class Streams(object):
 
 
 class TokensStub(object):
-    """Manages the tokens that are minted with the deployment's signing key.
+    """Manages the JWTs that the deployment accepts, from any issuer.
     """
 
     def __init__(self, channel):
@@ -813,7 +813,7 @@ class TokensStub(object):
 
 
 class TokensServicer(object):
-    """Manages the tokens that are minted with the deployment's signing key.
+    """Manages the JWTs that the deployment accepts, from any issuer.
     """
 
     def Revoke(self, request, context):
@@ -840,7 +840,7 @@ def add_TokensServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Tokens(object):
-    """Manages the tokens that are minted with the deployment's signing key.
+    """Manages the JWTs that the deployment accepts, from any issuer.
     """
 
     @staticmethod

@@ -388,7 +388,7 @@ class StreamsServicer(metaclass=_abc_1.ABCMeta):
 def add_StreamsServicer_to_server(servicer: StreamsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class TokensStub:
-    """Manages the tokens that are minted with the deployment's signing key."""
+    """Manages the JWTs that the deployment accepts, from any issuer."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -399,14 +399,14 @@ class TokensStub:
 
 @_typing.type_check_only
 class TokensAsyncStub(TokensStub):
-    """Manages the tokens that are minted with the deployment's signing key."""
+    """Manages the JWTs that the deployment accepts, from any issuer."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Revoke: _aio.UnaryUnaryMultiCallable[_streams_pb2.RevokeRequest, _streams_pb2.RevokeResponse]  # type: ignore[assignment]
     """Revokes the tokens of a subject on every node and gateway within five seconds. Requires the `revoke` or `admin` scope."""
 
 class TokensServicer(metaclass=_abc_1.ABCMeta):
-    """Manages the tokens that are minted with the deployment's signing key."""
+    """Manages the JWTs that the deployment accepts, from any issuer."""
 
     @_abc_1.abstractmethod
     def Revoke(

@@ -7,8 +7,8 @@ import msgspec
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.text import truncate
+from durable_streams_cluster.features.revocation.logout import LogoutService
 from durable_streams_cluster.features.revocation.openapi import SECTION
-from durable_streams_cluster.features.revocation.store import RevocationStore
 from durable_streams_cluster.http_api import paths
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, HttpRoutes, Request, Route, match_route
 from durable_streams_cluster.http_api.headers import COMMON
@@ -23,7 +23,7 @@ class _Body(msgspec.Struct, forbid_unknown_fields=True):
     issued_before: float | None = None
 
 
-def build_routes(store: RevocationStore, host: ExtensionHost) -> HttpRoutes:
+def build_routes(service: LogoutService, host: ExtensionHost) -> HttpRoutes:
     """Declare the HTTP route."""
 
     async def revoke(request: Request, _target: None, principal: Principal) -> Response:
@@ -31,7 +31,7 @@ def build_routes(store: RevocationStore, host: ExtensionHost) -> HttpRoutes:
             body = msgspec.json.decode(await host.read_body(request, principal), type=_Body)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise BadRequest("body", f'must be JSON such as {{"subject": "ann"}}: {truncate(str(error))}') from None
-        await store.revoke(body.subject, body.issued_before)
+        await service.log_out(body.subject, body.issued_before)
         return Response(204, [*COMMON])
 
     api = HttpApi(
@@ -41,8 +41,8 @@ def build_routes(store: RevocationStore, host: ExtensionHost) -> HttpRoutes:
     return HttpRoutes(apis={PATH + b"/": api}, description=SECTION)
 
 
-async def serve_rpc(store: RevocationStore, principal: Principal, request: RevokeRequest) -> RevokeResponse:
+async def serve_rpc(service: LogoutService, principal: Principal, request: RevokeRequest) -> RevokeResponse:
     """Serve ``Tokens.Revoke``."""
     principal.check_revoke()
-    await store.revoke(request.subject, request.issued_before if request.HasField("issued_before") else None)
+    await service.log_out(request.subject, request.issued_before if request.HasField("issued_before") else None)
     return RevokeResponse()

@@ -18,13 +18,13 @@ _BODY = record(
 
 SECTION = Section(
     title="Tokens",
-    description="A backend can revoke the tokens that it has minted.",
+    description="A backend can revoke a user's tokens, whether it has minted them or an identity provider has.",
     operations=[
         Operation(
             name="revokeTokens",
             request="POST /v1/stream/__ds/revoke-tokens",
             routes=["tokens.revoke"],
-            summary="Revoke the minted tokens of a subject",
+            summary="Revoke the tokens of a subject",
             scopes="`revoke` or `admin`",
             body={"application/json": _BODY},
             is_body_required=True,

@@ -13,7 +13,6 @@ import msgspec
 
 from durable_streams_cluster.api.interface import OffsetSentinel, Page, ReadStart, StreamService
 from durable_streams_cluster.api.page_budget import release_page
-from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.revocation_list import ALL_SUBJECTS, RevocationList, revocation_key
 from durable_streams_cluster.common.clock import Clock
 from durable_streams_cluster.common.errors import Overloaded, ShuttingDown, Unavailable
@@ -29,8 +28,6 @@ POLL_TIMEOUT_S = 3.0
 """Time limit of one poll, so that it does not wait for a dead node. The next poll continues from its offset."""
 MAX_STALENESS_S = 15.0
 """Time without a successful poll after which a process rejects revocable tokens. It outlasts an election."""
-MAX_CLOCK_SKEW_S = 300
-"""Maximum distance of a cutoff from this process's clock, including the time that the caller has spent on retries."""
 MAX_SUBJECTS = 100_000
 MIN_EVICTION_AGE_S = 24 * 3600
 """Age below which an entry is not evicted, because eviction revokes the older tokens of all subjects."""
@@ -58,24 +55,16 @@ class RevocationStore:
         """Return the number of revoked subjects and its limit."""
         return Usage(len(self._revoked.cutoffs), MAX_SUBJECTS)
 
-    async def revoke(self, subject: str, issued_before_s: float | None) -> None:
-        """Durably revoke a subject's tokens that were issued before a Unix time, which defaults to now.
+    async def revoke(self, subject: str, cutoff_s: float) -> None:
+        """Durably revoke a subject's tokens that were issued before a Unix time.
 
         Raises:
-            BadRequest: The subject is empty, or the time is implausible.
             ClusterError: The list is full (``Overloaded``), a split is in progress, or the write failed.
         """
-        now_s = (self._clock.wall_ms() + 1) / 1000  # Round up, to cover a token from this millisecond.
-        cutoff_s = now_s if issued_before_s is None else issued_before_s
-        if not subject:
-            raise BadRequest("subject", "must not be empty; a token without a subject cannot be revoked")
-        if not abs(cutoff_s - now_s) <= MAX_CLOCK_SKEW_S:  # The negation also rejects NaN.
-            rule = f"must be within {MAX_CLOCK_SKEW_S} seconds of the server's Unix time, {now_s:.0f}; check the clocks"
-            raise BadRequest("issued_before", rule)
         await self._catch_up()
         key = revocation_key(subject)
         if key not in self._revoked.cutoffs and len(self._revoked.cutoffs) >= MAX_SUBJECTS:
-            await self._evict_oldest(now_s)
+            await self._evict_oldest(self._clock.wall_ms() / 1000)
         await self._append([(key, cutoff_s)])
 
     async def poll(self, is_needed: Callable[[], bool]) -> None:
@@ -151,5 +140,5 @@ class RevocationStore:
         self._staleness_timer = asyncio.get_running_loop().call_later(MAX_STALENESS_S, self._mark_outdated)
 
     def _mark_outdated(self) -> None:
-        log.warning("revocation list is outdated; rejecting minted tokens that have a subject")
+        log.warning("revocation list is outdated; rejecting tokens that have a subject")
         self._revoked.mark_outdated()

@@ -1,7 +1,6 @@
 """Replication, enforcement and bounds of the revocation list."""
 
 import asyncio
-import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,7 +12,6 @@ import pytest
 
 from durable_streams_client import tokens
 from durable_streams_cluster.api.interface import StreamInfo
-from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.authenticator import Credentials
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.auth.principal import Principal
@@ -48,6 +46,8 @@ class Processes:
         return await self.auth.authenticate(Credentials(jwt.encode(claims, SIGNING_KEY)))
 
     async def revoke(self, subject: str, cutoff_s: float | None = None) -> None:
+        if cutoff_s is None:
+            cutoff_s = (self.world.clock.wall_ms() + 1) / 1000
         await self.writer.revoke(subject, cutoff_s)
         await asyncio.sleep(2 * store.POLL_INTERVAL_S)
 
@@ -77,13 +77,6 @@ async def test_revokes_only_earlier_tokens_by_callers_clock(skew_s: int) -> None
         with pytest.raises(Unauthenticated):
             await node.auth.resolve(old.credential)
         await node.log_in("ann", iat=cutoff_s + 1e-5)
-
-
-@pytest.mark.parametrize("skew_s", [-301, 301, math.nan])
-async def test_rejects_implausible_cutoff(skew_s: float) -> None:
-    async with running() as node:
-        with pytest.raises(BadRequest, match="check the clocks"):
-            await node.revoke("ann", node.start_s + skew_s)
 
 
 async def test_checks_only_operations_of_revoked_subject() -> None:
@@ -117,7 +110,12 @@ async def test_fails_closed_only_after_long_outage() -> None:
             with pytest.raises(Unavailable):
                 await node.log_in("ann")
             await node.auth.authenticate(Credentials(STATIC_TOKEN))
-            for subject, scope in (("", "read:*"), ("gateway", "all:__ds/"), ("operator", "admin")):
+            for subject, scope in (
+                ("", "read:*"),
+                ("gateway", "all:__ds/"),
+                ("edge", "all:__ds/"),
+                ("operator", "admin"),
+            ):
                 await node.log_in(subject, scope)
             async with running(node.world) as started:
                 with pytest.raises(Unavailable):
@@ -159,7 +157,7 @@ async def test_compaction_bounds_stream_and_keeps_entries(monkeypatch: pytest.Mo
     async with running() as node:
         await node.revoke("ann")
         for subject in ["bob", *["eve"] * 30]:  # The reader does not poll meanwhile, so its offset is trimmed.
-            await node.writer.revoke(subject, None)
+            await node.writer.revoke(subject, node.start_s)
         await node.writer.compact(node.world.driver.group)
         info = await node.world.streams.head(REVOCATION_STREAM)
         assert isinstance(info, StreamInfo)
