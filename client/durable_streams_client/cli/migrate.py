@@ -3,6 +3,7 @@
 The command stores no checkpoint. Each run verifies that the target holds a prefix of the source, and appends the rest.
 The protocol has no stream IDs, so only this comparison can detect a recreated source. Each append is conditional on the
 target's tail offset, so neither a concurrent run nor a delayed request of a killed one can duplicate data.
+Yjs documents are copied differently; see ``migrate_yjs``.
 """
 
 import argparse
@@ -17,7 +18,7 @@ from urllib.parse import unquote, urlsplit
 
 from durable_streams_client import errors
 from durable_streams_client._internal.encoding import split_messages, validate_token
-from durable_streams_client.cli import common
+from durable_streams_client.cli import common, migrate_yjs
 from durable_streams_client.cli.import_export import encode_page, read_pages
 from durable_streams_client.cli.output import ProgressBar, print_lines
 from durable_streams_client.cli.parser import CommandParser
@@ -35,16 +36,20 @@ _UNESCAPED_CHARACTERS = "%!'()*$&+,:;=@[]|^"
 
 The reference server does not decode paths, so ``run:1`` and ``run%3A1`` are different streams there.
 """
+_FEATURE_STATE = re.compile(r"/v1/proxy/|.*/v1/stream/__ds/")
+"""The URL paths of data that would not work as an ordinary stream."""
 _REST_OF_LINE = re.compile(rb"[^\n]*\n")
 _REST_OF_CHARACTER = re.compile(rb".[\x80-\xbf]{0,3}", re.DOTALL)
 _DESCRIPTION = """\
 Copy streams from another Durable Streams server, with their content type, expiry and closed state.
+Yjs documents are copied too, if --target is a URL.
 Run the command again to resume, or to copy new data. It never overwrites or duplicates data.
 Offsets change. For each stream, the command prints the source's tail offset and the offset that replaces it.
 """
 _EXAMPLES = """\
 examples:
   durable-streams migrate http://old:4437/v1/stream chat/1 chat/2
+  durable-streams migrate http://old:4438/v1/yjs/demo/docs plan --target http://new:4437
   durable-streams migrate https://old.example.com/v1/stream --paths-from paths.txt --source-token-file token.txt"""
 
 
@@ -112,9 +117,7 @@ async def _migrate(client: Client, options: argparse.Namespace) -> int:
         nonlocal copied
         for target_path, path in pending:
             try:
-                stream = Stream(source, path, None)
-                info = await _head_source(stream, options.source)
-                result = await _StreamCopier(stream, client.stream(target_path), progress).copy(info)
+                result = await _copy(Stream(source, path, None), client.stream(target_path), options, progress)
             except (errors.DurableStreamError, ValueError) as error:
                 progress.clear()
                 common.report_error(": ".join([path, *getattr(error, "__notes__", ()), str(error)]), common.EXIT_FAILED)
@@ -135,6 +138,54 @@ async def _migrate(client: Client, options: argparse.Namespace) -> int:
     return common.EXIT_OK
 
 
+async def _copy(
+    source: Stream, target: Stream, options: argparse.Namespace, progress: ProgressBar
+) -> dict[str, object]:
+    """Copy a stream to ``target``, or a Yjs document to the target's Yjs API. Return the record to print."""
+    url_path = f"{unquote(urlsplit(options.source).path).rstrip('/')}/{target.path}"
+    if _FEATURE_STATE.match(url_path):
+        raise ValueError(
+            "subscriptions, proxy recordings and other internal state cannot be copied; remove the path from the list"
+        )
+    document = migrate_yjs.find_document(url_path)
+    info = await _head_source(source, options.source)
+    if document is None:
+        return await _StreamCopier(source, target, progress).copy(info)
+    url = migrate_yjs.build_api_url(options.target[0])
+    with _label_source_errors():
+        pages = [page async for page in read_pages(source)]
+    _check_complete(pages[-1].next_offset, info)
+    data = b"".join(page.data for page in pages)
+    progress.advance(len(data), None)
+    async with Client(url, token=options.token, tls=options.tls, timeout_s=options.timeout) as yjs:
+        copy = yjs.stream(document, content_type=migrate_yjs.CONTENT_TYPE)
+        try:
+            await copy.head()
+        except errors.StreamNotFoundError:
+            await _create_like(copy, info)
+        copied_bytes = await migrate_yjs.append_missing_updates(copy, data)
+        offset = (await copy.head()).offset
+    return _build_record(target.path, copied_bytes, pages[-1].next_offset, offset)
+
+
+async def _create_like(target: Stream, source: HeadResult) -> None:
+    await target.create(
+        content_type=source.content_type,
+        ttl_s=source.ttl_s if source.expires_at_ms is None else None,
+        expires_at_ms=source.expires_at_ms,
+        metadata=source.metadata_json.encode() if source.metadata else None,
+    )
+
+
+def _check_complete(end: Offset, source: HeadResult) -> None:
+    if end < source.offset:
+        raise ValueError("the source's data ends before its tail offset; a cache may have served an old response")
+
+
+def _build_record(path: str, copied_bytes: int, source_offset: Offset, offset: Offset) -> dict[str, object]:
+    return {"path": path, "copiedBytes": copied_bytes, "sourceOffset": source_offset, "offset": offset}
+
+
 class _StreamCopier:
     """The copier of one stream. It buffers the source in the ``raw`` export format, which has no page boundaries."""
 
@@ -153,12 +204,7 @@ class _StreamCopier:
         except errors.StreamNotFoundError:
             if self._source_offset != START:
                 raise  # The target was deleted during the comparison.
-            await self._target.create(
-                content_type=info.content_type,
-                ttl_s=info.ttl_s if info.expires_at_ms is None else None,
-                expires_at_ms=info.expires_at_ms,
-                metadata=info.metadata_json.encode() if info.metadata else None,
-            )
+            await _create_like(self._target, info)
             offset = await self._verify_target(info)  # Another run may have created it first.
         json_stream, copied_bytes = is_json(info.content_type), 0
         while data := await self._read_source(APPEND_BYTES, _REST_OF_LINE if json_stream else _REST_OF_CHARACTER):
@@ -171,16 +217,10 @@ class _StreamCopier:
                     "(the maximum is 64MiB), or remove the path from the list"
                 ) from None
             copied_bytes += len(data)
-        if self._source_offset < info.offset:
-            raise ValueError("the source's data ends before its tail offset; a cache may have served an old response")
+        _check_complete(self._source_offset, info)
         if (info.closed or self._is_source_closed) and (await self._target.close()).next_offset != offset:
             raise _conflict("was changed by another writer")
-        return {
-            "path": self._target.path,
-            "copiedBytes": copied_bytes,
-            "sourceOffset": self._source_offset,
-            "offset": offset,
-        }
+        return _build_record(self._target.path, copied_bytes, self._source_offset, offset)
 
     async def _verify_target(self, source: HeadResult) -> Offset:
         """Consume the part of the source that the target already has, and return the target's tail offset."""
