@@ -27,6 +27,7 @@ from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import Forbidden
 from durable_streams_cluster.config.node import Addresses, Config
+from durable_streams_cluster.features.revocation import logout
 from durable_streams_cluster.grpc_api import control_admin
 from durable_streams_cluster.routing.client_link import ClientLink
 from durable_streams_cluster.routing.messages import ANY_SHARD, Call, Head, encode
@@ -63,6 +64,12 @@ UNAUTHENTICATED, FORBIDDEN = ("401", "UNAUTHENTICATED"), ("403", "PERMISSION_DEN
 FENCED = ("409", "SUBSCRIPTION")
 OVER_QUOTA = ("413", "QUOTA_EXCEEDED")
 OVERLOADED, FULL = ("429", "OVERLOADED"), ("413", "STREAM_FULL", "too-large")
+
+
+@pytest.fixture(autouse=True)
+def skip_logout_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Save the second for which each permitted logout waits."""
+    monkeypatch.setattr(logout, "MAX_WAIT_S", 0)
 
 
 @dataclass(frozen=True)
