@@ -289,7 +289,7 @@ docs-reference: dev ## Update the generated parts of docs/reference from the cod
 ##@ Build
 
 js-declarations: node ## Check the types of client/js and regenerate its TypeScript declarations
-	rm -f client/js/*.d.ts
+	rm -f client/js/*.d.ts client/js/server/*.d.ts
 	$(BIN)/python -c 'from tests.support import npm; npm.run_tsc("--project", "$(CURDIR)/client/js")'
 
 image: ## Build the image with docker, podman or buildah (IMAGE=REGISTRY/durable-streams:0.1.0 PUSH=yes)
@@ -320,6 +320,8 @@ release-check:
 	@test '$(TAG)' = 'v$(VERSION)' || { echo "tag $(TAG) does not match version $(VERSION) in pyproject.toml" >&2; exit 1; }
 	@grep -qxF 'version: $(VERSION)' $(CHART)/Chart.yaml && grep -qxF 'appVersion: "$(VERSION)"' $(CHART)/Chart.yaml || \
 		{ echo "version and appVersion in $(CHART)/Chart.yaml must be $(VERSION)" >&2; exit 1; }
+	@grep -qxF '  "version": "$(VERSION)",' client/js/package.json || \
+		{ echo "version in client/js/package.json must be $(VERSION)" >&2; exit 1; }
 	@grep -qxE '## $(VERSION) \([0-9]{4}-[0-9]{2}-[0-9]{2}\)' CHANGELOG.md || \
 		{ echo "CHANGELOG.md needs the heading '## $(VERSION) (YYYY-MM-DD)'" >&2; exit 1; }
 

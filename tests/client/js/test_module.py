@@ -35,7 +35,7 @@ def test_behavior_against_scripted_server() -> None:
 
 def test_types_are_correct_and_declarations_are_current(tmp_path: Path) -> None:
     npm.run_tsc("--project", PACKAGE, "--outDir", tmp_path)
-    for name in (path.name for path in tmp_path.glob("*.d.ts")):
+    for name in (path.relative_to(tmp_path) for path in tmp_path.rglob("*.d.ts")):
         assert (tmp_path / name).read_text() == (PACKAGE / name).read_text(), "run: make js-declarations"
 
 

@@ -92,10 +92,16 @@ def run_tsc(*arguments: str | Path) -> None:
 
 @contextlib.contextmanager
 def workspace(*sources: Path, project: Path = HERE) -> Iterator[Path]:
-    """Yield a temporary directory with copies of ``sources``. Node.js finds the packages in its parent."""
+    """Yield a temporary directory with copies of ``sources``. Node.js finds the packages in its parent.
+
+    It also finds ``client/js`` by its package name, ``durable-streams-cluster``.
+    """
     with tempfile.TemporaryDirectory(dir=packages(project), prefix="run-") as folder:
         for source in sources:
             shutil.copy(source, folder)
+        modules = Path(folder, "node_modules")
+        modules.mkdir()
+        (modules / "durable-streams-cluster").symlink_to(JS_MODULE.parent)
         yield Path(folder)
 
 

@@ -1,0 +1,228 @@
+// A backend's connection to the cluster: its URL, its credentials, and requests with retries.
+import { encodePath, tenantPrefix } from "./paths.js";
+import { mint } from "./tokens.js";
+
+const REQUEST_TIMEOUT_MS = 30_000;
+const ATTEMPT_TIMEOUT_MS = 10_000;
+const MIN_BACKOFF_MS = 50;
+const MAX_BACKOFF_MS = 1000;
+/** The subject of the tokens that the backend mints for itself. It owns the backend's subscriptions. */
+const BACKEND_SUBJECT = "durable-streams-backend";
+/** The backend replaces its own token at this age, which is half of the token's lifetime. */
+const TOKEN_RENEWAL_MS = 1_800_000;
+
+/**
+ * @typedef {object} ClusterOptions
+ * @property {string | URL} url The stream root, such as `https://streams.example.com/v1/stream/`.
+ * @property {string} [signingKey] The first entry of `signing.keys` in the cluster's auth file. Unless `token` is
+ *   given, the backend mints and renews its own token, with the scopes `all:*` and `revoke`.
+ * @property {string | (() => string | Promise<string>)} [token] The backend's token, or a function that is called
+ *   before each request and returns a current one.
+ * @property {typeof fetch} [fetch] Sends the requests. The default is the global `fetch`.
+ */
+
+/**
+ * @typedef {object} RequestOptions
+ * @property {Record<string, string>} [query]
+ * @property {Record<string, string>} [headers] An `Authorization` header replaces the backend's token.
+ * @property {string | Uint8Array<ArrayBuffer>} [body] Its content type is JSON, unless `headers` has another one.
+ * @property {AbortSignal} [signal] Ends the request and its retries, which then throw the signal's reason.
+ * @property {number} [timeoutMs] How long to retry. The default is 30 seconds. With 0, there is only one attempt.
+ * @property {number} [attemptTimeoutMs] How long to wait for one complete response. The default is 10 seconds.
+ */
+
+/** A request that the cluster has rejected or has not answered. */
+export class ClusterError extends Error {
+  /**
+   * @param {string} message
+   * @param {{status: number, code: string, headers?: Headers, details?: Record<string, any>, cause?: unknown}} fields
+   */
+  constructor(message, { status, code, headers = new Headers(), details = {}, cause }) {
+    super(message, cause === undefined ? undefined : { cause });
+    this.name = "ClusterError";
+    /** The HTTP status, or 0 if there was no response. */
+    this.status = status;
+    /** The server's error code. It is `unreachable` without a response, and `http_error` for a proxy's response. */
+    this.code = code;
+    /** The headers of the response. */
+    this.headers = headers;
+    /** The `error` object in the body of the response. */
+    this.details = details;
+  }
+
+  /** Whether the same request may succeed later. It may also have taken effect already. */
+  get isTemporary() {
+    return [0, 408, 429].includes(this.status) || this.status >= 500;
+  }
+}
+
+/** A backend's connection to a cluster. It holds no resources, so it needs no closing. */
+export class Cluster {
+  #options;
+  #root;
+  /** @type {{value: Promise<string>, renewAtMs: number} | undefined} */
+  #ownToken;
+
+  /**
+   * @param {ClusterOptions} options
+   * @throws {TypeError} The URL is not an absolute HTTP URL.
+   */
+  constructor(options) {
+    if (!/^https?:\/\/[^?#]+$/.test(String(options.url))) {
+      throw new TypeError(`invalid url "${options.url}": expected a stream root, such as https://HOST/v1/stream/`);
+    }
+    this.#options = options;
+    this.#root = new URL(options.url);
+    if (this.#root.pathname === "/") this.#root.pathname = "/v1/stream/";
+    if (!this.#root.pathname.endsWith("/")) this.#root.pathname += "/";
+  }
+
+  /**
+   * Return the URL of a stream.
+   * @param {string} path The stream's path, without percent-encoding. The empty path selects the stream root.
+   * @throws {TypeError} The path is invalid.
+   */
+  urlOf(path) {
+    return path === "" ? this.#root.href : this.#root.href + encodePath(path);
+  }
+
+  /**
+   * The backend's credentials, for the `headers` option of the official packages.
+   * @returns {Record<string, () => Promise<string>>}
+   */
+  get headers() {
+    if (!this.#options.token && !this.#options.signingKey) return {};
+    return { Authorization: async () => `Bearer ${await this.#getToken()}` };
+  }
+
+  /**
+   * Send an idempotent request. It is repeated after a broken connection and after the statuses 408, 429 and 5xx.
+   * @param {string} method
+   * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
+   * @param {RequestOptions} [options]
+   * @returns {Promise<Response>} A successful response, whose body has arrived completely.
+   * @throws {ClusterError} The cluster has rejected the request, or the timeout has expired.
+   */
+  async request(method, target, options = {}) {
+    const { query = {}, signal, timeoutMs = REQUEST_TIMEOUT_MS } = options;
+    const url = new URL(target instanceof URL ? target : this.urlOf(target));
+    for (const [name, value] of Object.entries(query)) url.searchParams.set(name, value);
+    const deadlineMs = Date.now() + timeoutMs;
+    for (let backoffMs = MIN_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
+      try {
+        return await this.#attempt(method, url, options);
+      } catch (error) {
+        if (!(error instanceof ClusterError)) throw error;
+        if (error.status === 401) this.#ownToken = undefined;
+        const retryAfterMs = 1000 * Number(error.headers.get("retry-after")) || 0;
+        const delayMs = Math.max(retryAfterMs, backoffMs * (0.5 + Math.random() / 2));
+        if (!error.isTemporary || Date.now() + delayMs > deadlineMs) throw error;
+        await sleep(delayMs, signal);
+      }
+    }
+  }
+
+  /**
+   * Revoke every token that was issued to a user before this call. Within five seconds, the user's live reads end.
+   * @param {string} subject The `subject` of the user's tokens.
+   * @throws {ClusterError} The tokens may still be valid. The backend's token needs the `revoke` scope.
+   */
+  async logout(subject) {
+    // The clock counts whole milliseconds, and a token from the current one must be revoked too.
+    const body = JSON.stringify({ subject, issued_before: (Date.now() + 1) / 1000 });
+    await this.request("POST", "__ds/revoke-tokens", { body });
+  }
+
+  /**
+   * Delete all streams and Yjs documents of a tenant, which ends their live reads and the answers in flight.
+   * @param {string} tenant The name that was passed to `tenantPrefix`.
+   * @throws {ClusterError} Some streams may remain. Repeat the call.
+   */
+  async deleteTenant(tenant) {
+    const prefix = tenantPrefix(tenant);
+    /** @type {{next?: string}} */
+    let page = {};
+    do {
+      const query = { prefix, ...(page.next && { after: page.next }) };
+      const response = await this.request("DELETE", "__ds/prefix", { query });
+      page = await response.json();
+    } while (page.next);
+  }
+
+  async #getToken() {
+    const { token, signingKey } = this.#options;
+    if (token || !signingKey) return typeof token === "function" ? token() : token;
+    if (!this.#ownToken || Date.now() >= this.#ownToken.renewAtMs) {
+      const value = mint(signingKey, { all: "*", allow: ["revoke"], subject: BACKEND_SUBJECT });
+      this.#ownToken = { value, renewAtMs: Date.now() + TOKEN_RENEWAL_MS };
+    }
+    return this.#ownToken.value;
+  }
+
+  /**
+   * @param {string} method
+   * @param {URL} url
+   * @param {RequestOptions} options
+   */
+  async #attempt(method, url, { headers: givenHeaders, body, signal, attemptTimeoutMs = ATTEMPT_TIMEOUT_MS }) {
+    const headers = new Headers(givenHeaders);
+    if (body !== undefined && !headers.has("content-type")) headers.set("content-type", "application/json");
+    const token = headers.has("authorization") ? undefined : await this.#getToken();
+    if (token) headers.set("authorization", `Bearer ${token}`);
+
+    // `AbortSignal.any` would leak memory in a long-lived signal on some versions of Node.js.
+    signal?.throwIfAborted();
+    const controller = new AbortController();
+    const abort = () => controller.abort(new Error(`no response within ${attemptTimeoutMs} ms`));
+    const timer = setTimeout(abort, attemptTimeoutMs);
+    signal?.addEventListener("abort", abort);
+    const operation = `${method} ${url.origin}${url.pathname}`;
+    let response;
+    try {
+      const send = this.#options.fetch ?? fetch;
+      const streaming = await send(url, { method, headers, body, signal: controller.signal });
+      const content = await streaming.arrayBuffer();
+      response = new Response(content.byteLength > 0 ? content : null, streaming);
+    } catch (cause) {
+      signal?.throwIfAborted();
+      throw new ClusterError(`${operation} failed: ${describe(cause)}`, { status: 0, code: "unreachable", cause });
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", abort);
+    }
+    if (response.ok) return response;
+    const details = (await response.json().catch(() => undefined))?.error;
+    const message = `${operation} failed with status ${response.status}: ${details?.message ?? response.statusText}`;
+    const code = details?.code ?? "http_error";
+    throw new ClusterError(message, { status: response.status, code, headers: response.headers, details });
+  }
+}
+
+/**
+ * Describe a failure of `fetch`, which keeps the reason in `cause`.
+ * @param {any} error
+ */
+function describe(error) {
+  return error?.cause?.message || error?.cause?.code || error?.message;
+}
+
+/**
+ * Wait for a time, or throw the signal's reason.
+ * @param {number} delayMs
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<void>}
+ */
+export function sleep(delayMs, signal) {
+  return new Promise((resolve, reject) => {
+    signal?.throwIfAborted();
+    const timer = setTimeout(() => {
+      signal?.removeEventListener("abort", abort);
+      resolve();
+    }, delayMs);
+    function abort() {
+      clearTimeout(timer);
+      reject(signal?.reason);
+    }
+    signal?.addEventListener("abort", abort, { once: true });
+  });
+}
