@@ -1148,7 +1148,7 @@ class Subscription(_blocking.Subscription):
         Args:
             worker: The worker's display name.
             idempotency_key: A random value. If a call times out after acquiring the lease, another call with the same
-                key receives that lease and not ``ClaimedError``. Only gRPC supports it.
+                key receives that lease and not ``ClaimedError``.
             timeout_s: How long to retry, in seconds. Defaults to the client's timeout.
 
         Returns:

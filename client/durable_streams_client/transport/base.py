@@ -67,7 +67,7 @@ class SubscriptionTransport(Protocol):
         ...
 
     async def claim(self, name: str, worker: str, idempotency_key: str, timeout_s: float) -> SubscriptionLeaseGrant:
-        """Acquire the lease on the pending work. HTTP ignores ``idempotency_key``."""
+        """Acquire the lease on the pending work."""
         ...
 
     async def ack(

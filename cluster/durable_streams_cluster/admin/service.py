@@ -93,7 +93,7 @@ class AdminService:
 
     async def usage(self, request: UsageRequest) -> UsageResponse:
         """Return the storage used by each stream owner."""
-        return await self._joined.usage.list_owners(request.after)
+        return await self._joined.usage.list_owners(request)
 
     async def checkpoint(self, read: ReadFn, send: SendFn) -> None:
         """Create a checkpoint and send the requested files."""

@@ -16,6 +16,8 @@ UsagePage = list[tuple[str, OwnerUsage]]
 
 LIST_USAGE = Method("admin.list_usage", str, UsagePage)
 """Lists one page of a shard's owners that sort after the given one."""
+GET_USAGE = Method("admin.get_usage", str, UsagePage)
+"""Returns a page that holds only the given owner."""
 
 
 class UsageLister:
@@ -25,16 +27,17 @@ class UsageLister:
         self._view = view
         self._shards = shards
         shards.serve(LIST_USAGE, self._list_local)
+        shards.serve(GET_USAGE, self._get_local)
 
-    async def list_owners(self, after: str) -> pb.UsageResponse:
-        """Return one page of the owners that sort after ``after``.
+    async def list_owners(self, request: pb.UsageRequest) -> pb.UsageResponse:
+        """Return the requested owner, or else one page of the owners that sort after ``request.after``.
 
         Raises:
             Unavailable: A shard did not respond.
         """
         shards = range(self._shards.slots.shard_count)
         totals: dict[str, OwnerUsage] = {}
-        for page in await asyncio.gather(*(self._list_shard(shard, after) for shard in shards)):
+        for page in await asyncio.gather(*(self._list_shard(shard, request) for shard in shards)):
             for owner, usage in page:
                 totals[owner] = totals.get(owner, ZERO_USAGE) + usage
         # An owner in the first page of the union is also in the first page of every shard on which it has streams.
@@ -45,11 +48,16 @@ class UsageLister:
             ]
         )
 
-    async def _list_shard(self, shard: int, after: str) -> UsagePage:
+    async def _list_shard(self, shard: int, request: pb.UsageRequest) -> UsagePage:
         try:
-            return await self._shards.call(shard, LIST_USAGE, after, timeout_s=CALL_TIMEOUT_S)
+            if request.owner:
+                return await self._shards.call(shard, GET_USAGE, request.owner, timeout_s=CALL_TIMEOUT_S)
+            return await self._shards.call(shard, LIST_USAGE, request.after, timeout_s=CALL_TIMEOUT_S)
         except (Unavailable, OutcomeUnknown) as error:
             raise Unavailable(f"cannot read the usage of shard {shard}: {error}") from None
 
     async def _list_local(self, after: str) -> UsagePage:
         return self._view.list_usage(after, PAGE_SIZE)
+
+    async def _get_local(self, owner: str) -> UsagePage:
+        return [(owner, self._view.usage(owner))]

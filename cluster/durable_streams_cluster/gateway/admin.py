@@ -13,7 +13,7 @@ from durable_streams_cluster.api.shards import ControlCalls
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.common.errors import Unavailable
 from durable_streams_cluster.gateway.topology import TopologyWatcher
-from durable_streams_cluster.grpc_api.control_admin import HOLD, PURGE, RELEASE, SET_WRITE_MODE, STATUS, TRANSFER
+from durable_streams_cluster.grpc_api.control_admin import HOLD, PURGE, RELEASE, SET_WRITE_MODE, STATUS, TRANSFER, USAGE
 from durable_streams_cluster.grpc_api.errors import RpcFailure
 from durable_streams_cluster.grpc_api.link import SHARD_KEY
 from durable_streams_cluster.grpc_api.runner import ERROR_TRAILER
@@ -22,7 +22,7 @@ from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeR
 from durable_streams_proto.v1.streams_pb2 import Error
 
 STATUS_TIMEOUT_S = 9.0
-"""Timeout of a status request, including retries. A node responds within 8.5 s even if other shards hang."""
+"""Timeout of a status or usage request, including retries. A node responds within 8.5 s even if other shards hang."""
 CHANGE_TIMEOUT_S = 15.0
 """Timeout of a leadership transfer, a purge request or a change of the write mode, including retries."""
 HOLD_TIMEOUT_S = 9.0
@@ -41,6 +41,11 @@ class RemoteAdmin:
         """Return the status that any reachable node reports."""
         body = pb.StatusRequest(members_only=members_only, shard=shard).SerializeToString()
         return pb.StatusResponse.FromString(await self._calls.query(STATUS, body, timeout_s=STATUS_TIMEOUT_S))
+
+    async def usage(self, request: pb.UsageRequest) -> pb.UsageResponse:
+        """Return the usage that any reachable node reports."""
+        body = await self._calls.query(USAGE, request.SerializeToString(), timeout_s=STATUS_TIMEOUT_S)
+        return pb.UsageResponse.FromString(body)
 
     async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
         """Transfer leadership through any reachable node. The node rejects any other change."""

@@ -33,6 +33,10 @@ class CommonOperations(Protocol):
         """Return the members' status in bounded time. Raises Unavailable before the node has joined a cluster."""
         ...
 
+    async def usage(self, request: pb.UsageRequest) -> pb.UsageResponse:
+        """Return the storage used by each owner. Raises Unavailable if a shard cannot report it."""
+        ...
+
     async def hold(self, request: pb.HoldRequest) -> pb.HoldResponse:
         """Hold a shard for a backup. Raises ClusterError if the shard does not confirm it."""
         ...
@@ -65,10 +69,6 @@ class AdminOperations(CommonOperations, Protocol):
         """Change the membership in bounded time. Raises ValueError if the request is invalid."""
         ...
 
-    async def usage(self, request: pb.UsageRequest) -> pb.UsageResponse:
-        """Return the storage used by each owner. Raises Unavailable if a shard cannot report it."""
-        ...
-
     async def checkpoint(self, read: ReadFn, send: SendFn) -> None:
         """Stream a checkpoint to the client. Raises Unavailable if the node does not support backups."""
         ...
@@ -96,12 +96,12 @@ def add_admin_service(server: grpc.aio.Server, operations: AdminOperations, runn
         except Overloaded as error:
             raise Unavailable(str(error)) from None  # The client then tries another node.
 
-    node_only: _UnaryHandlers = {"ChangeMembership": change_membership, "Diagnose": diagnose, "Usage": operations.usage}
+    node_only: _UnaryHandlers = {"ChangeMembership": change_membership, "Diagnose": diagnose}
     _add_handlers(server, runner, _common_handlers(operations) | node_only, checkpoint)
 
 
 def add_gateway_methods(server: grpc.aio.Server, operations: GatewayOperations, runner: RpcRunner) -> None:
-    """Register only the methods that ``admin status``, ``purge``, ``read-only`` and ``backup`` need."""
+    """Register only the methods that ``admin status``, ``usage``, ``purge``, ``read-only`` and ``backup`` need."""
 
     async def checkpoint(context: Context) -> None:
         shard, authorization = requested_shard(context), read_metadata(context, AUTHORIZATION)
@@ -119,6 +119,7 @@ async def serve_status(operations: CommonOperations, request: pb.StatusRequest) 
 def _common_handlers(operations: CommonOperations) -> _UnaryHandlers:
     return {
         "Status": partial(serve_status, operations),
+        "Usage": operations.usage,
         "Hold": operations.hold,
         "ReleaseHold": operations.release,
         "Purge": operations.purge,

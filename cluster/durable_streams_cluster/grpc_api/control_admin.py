@@ -17,10 +17,12 @@ from durable_streams_proto.v1.admin_pb2 import (
     ReleaseHoldRequest,
     SetWriteModeRequest,
     StatusRequest,
+    UsageRequest,
 )
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest
 
 STATUS = Method("admin.status", bytes, bytes)
+USAGE = Method("admin.usage", bytes, bytes)
 TRANSFER = Method("admin.transfer_leadership", bytes, bytes)
 """Takes a ``MemberChangeRequest``, which must be a leadership transfer."""
 HOLD = Method("admin.hold", bytes, bytes)
@@ -45,6 +47,7 @@ def serve_admin_calls(admin: AdminOperations, calls: CallServer, gateway: Princi
             raise BadRequest("request", str(error)) from None
 
     calls.serve(STATUS, partial(handle, StatusRequest, partial(serve_status, admin)))
+    calls.serve(USAGE, partial(handle, UsageRequest, admin.usage))
     calls.serve(TRANSFER, partial(handle, MemberChangeRequest, transfer))
     calls.serve(HOLD, partial(handle, HoldRequest, admin.hold))
     calls.serve(RELEASE, partial(handle, ReleaseHoldRequest, admin.release))

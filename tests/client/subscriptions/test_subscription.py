@@ -76,6 +76,17 @@ async def test_create_read_link_and_delete(target: str) -> None:
             await subscription.create("a*b")
 
 
+async def test_repeated_claim_returns_the_same_lease_with_new_work(target: str) -> None:
+    async with client_and_name(target) as (client, name):
+        subscription = client.subscription(name)
+        await subscription.create(f"{name}/*")
+        await write(client, f"{name}/a", 1)
+        first = await subscription.claim("Ada", idempotency_key="key")
+        await write(client, f"{name}/b", 2)
+        second = await subscription.claim("Ada", idempotency_key="key")
+        assert (second.generation, len(second.streams)) == (first.generation, 2)
+
+
 async def test_claim_is_exclusive_until_done(target: str) -> None:
     async with client_and_name(target) as (client, name):
         subscription = client.subscription(name)

@@ -111,7 +111,7 @@ def unavailable(details: str) -> AioRpcError:
     return AioRpcError(grpc.StatusCode.UNAVAILABLE, Metadata(), Metadata(), details)
 
 
-@pytest.mark.parametrize("name", WRITES)
+@pytest.mark.parametrize("name", STREAM_WRITES | SUBSCRIPTION_WRITES)
 @pytest.mark.parametrize(
     "failure",
     [httpx.ReadError("reset"), httpx.Response(502), error_response(409, "outcome_unknown")],
@@ -120,6 +120,15 @@ def unavailable(details: str) -> AioRpcError:
 def test_http_write_is_not_resent_after_ambiguous_failure(name: str, failure: httpx.Response | Exception) -> None:
     result, requests = run_over_http(WRITES[name], failure)
     assert (type(result), len(requests)) == (e.OutcomeUnknownError, 1)
+
+
+@pytest.mark.parametrize("name", LEASE_WRITES)
+def test_http_lease_request_is_resent_with_its_key_and_a_rejection_is_unknown(name: str) -> None:
+    failures = [httpx.Response(502), error_response(504, "outcome_unknown"), error_response(409, "FENCED")]
+    result, requests = run_over_http(WRITES[name], httpx.ReadError("reset"), *failures)
+    assert (type(result), len(requests)) == (e.OutcomeUnknownError, 4)
+    (body,) = {request.content for request in requests}
+    assert b'"idempotency_key"' in body
 
 
 @pytest.mark.parametrize("name", WRITES)

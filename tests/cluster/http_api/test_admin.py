@@ -19,6 +19,7 @@ from durable_streams_proto.v1.peer_pb2 import Member, MemberChangeResponse
 from tests.cluster.server.access_harness import auth_file, running_deployment
 
 STATUS, TRANSFER = "/v1/admin/status", "/v1/admin/transfer-leadership"
+USAGE = "/v1/admin/usage"
 JSON = {"content-type": "application/json"}
 
 
@@ -172,3 +173,26 @@ async def test_credentials_decide_what_the_caller_sees(server: str, tmp_path: Pa
         deployment.set_policy(auth_file().replace("allow = []", 'allow = ["admin"]'))
         assert (await deployment.http.get(url + STATUS)).status_code == 200
         assert (await deployment.http.get(url + STATUS, headers={"host": "evil.test"})).status_code == 403
+
+
+async def test_usage_of_one_tenant_needs_only_the_list_scope(tmp_path: Path) -> None:
+    def policy(*scopes: str) -> str:
+        return auth_file(scopes) + "[tenants]"
+
+    expected = {"owners": [{"owner": "tenant ann", "streams": 1, "storedBytes": 3}]}
+    async with running_deployment(tmp_path) as deployment:
+        deployment.set_policy(policy("create:tenants/"))
+        await deployment.new_tenant("node").send("PUT /v1/stream/tenants/ann/a", content=b"abc")
+        for server in ("node", "gateway"):
+            caller = deployment.new_tenant(server)
+            deployment.set_policy(policy("list:tenants/ann/"))
+            assert (await caller.send(f"GET {USAGE}?owner=tenant+ann")).json() == expected
+            for query in ("", "owner=tenant+bob", "owner=tenant+anna", "owner=tenant", "owner=token+gateway"):
+                assert await caller.http(f"GET {USAGE}?{query}") == "403"
+
+            deployment.set_policy(policy("admin"))
+            for query in ("", "owner=tenant+ann"):
+                assert (await caller.send(f"GET {USAGE}?{query}")).json() == expected
+            assert (await caller.send(f"GET {USAGE}?after=tenant+ann")).json() == {"owners": []}
+            for query in ("owner=", "owner=a&after=b", "tenant=ann"):
+                assert await caller.http(f"GET {USAGE}?{query}") == "400"

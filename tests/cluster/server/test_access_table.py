@@ -270,6 +270,7 @@ HTTP: Mapping[str, Row] = {
     "tokens.revoke": Row(http("POST /v1/stream/__ds/revoke-tokens", json={"subject": "ann"}), "admin", [BYTE_RATE]),
     "whoami": Row(http("GET /v1/whoami"), ""),
     "admin.status": Row(http("GET /v1/admin/status"), "admin"),
+    "admin.usage": Row(http("GET /v1/admin/usage"), "admin"),
     # The node has no peers.
     "admin.transfer_leadership": Row(
         lambda t: t.http("POST /v1/admin/transfer-leadership", {"content-type": "application/json"}, json={"to": "n9"}),
@@ -488,6 +489,7 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
             name: RPCS[name]
             for name in (
                 "Admin.Status",
+                "Admin.Usage",
                 "Admin.Hold",
                 "Admin.ReleaseHold",
                 "Admin.Purge",
@@ -503,6 +505,7 @@ async def test_every_rpc_enforces_every_check(server: str, tmp_path: Path) -> No
 
 ADMIN_METHODS = {
     "admin.status",
+    "admin.usage",
     "admin.transfer_leadership",
     "admin.hold",
     "admin.release_hold",

@@ -6,6 +6,7 @@ To fix a failure, declare the item in ``http_api/openapi/`` or in the feature's 
 
 import ast
 import asyncio
+import json
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -16,6 +17,8 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
+from durable_streams_cluster.features.subscriptions import schemas
+from durable_streams_cluster.features.subscriptions.leases import SubscriptionLease, Wake
 from durable_streams_cluster.http_api import headers as h
 from durable_streams_cluster.http_api import requests
 from durable_streams_cluster.server.embedded import EmbeddedNode
@@ -147,6 +150,15 @@ def test_describes_every_header_and_parameter(document: Json) -> None:
     used |= {*requests.RANGE_PARAMETERS, *(name.decode() for name in h.SINGLE_VALUED)}
     used |= set(b", ".join([h.EXPOSED, h.ALLOWED]).decode().lower().split(", "))
     assert used - described - NOT_DESCRIBED == set()
+
+
+def test_describes_the_body_and_the_signature_of_webhook_requests(document: Json) -> None:
+    webhook = document["webhooks"]["receiveWake"]["post"]
+    lease = SubscriptionLease(1, Wake("wake", 0))
+    body = json.loads(schemas.encode_webhook("billing", "https://streams.test", lease, "token", []))
+    assert set(webhook["requestBody"]["content"]["application/json"]["schema"]["required"]) == set(body)
+    assert webhook["parameters"] == [{"$ref": "#/components/parameters/Webhook-Signature"}]
+    assert set(webhook["responses"]) == {"200", "default"}
 
 
 def test_operation_ids_are_unique(document: Json) -> None:

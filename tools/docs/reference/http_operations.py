@@ -38,7 +38,7 @@ def blocks() -> dict[str, str]:
 def _section(section: Section) -> str:
     # Operations that differ only in their method share one entry.
     variants: dict[str, list[Operation]] = {}
-    for operation in section.operations:
+    for operation in (*section.operations, *section.webhooks):
         variants.setdefault(operation.summary, []).append(operation)
     return join([f"## {section.title}", _wrap(section.description), *map(_operation, variants.values())])
 

@@ -2,12 +2,14 @@
 
 import base64
 import json
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import asdict
-from typing import Any
+from typing import Any, Protocol
 from urllib.parse import quote
+from uuid import uuid4
 
 from durable_streams_client import errors, types
+from durable_streams_client._internal.retry import to_unknown_outcome
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.http import codec
 from durable_streams_client.types import SubscriptionInfo, SubscriptionLeaseRef
@@ -15,14 +17,22 @@ from durable_streams_client.types import SubscriptionInfo, SubscriptionLeaseRef
 _COLLECTION = f"{codec.RESERVED_PREFIX}subscriptions"
 _STATUS_ERRORS = {400: errors.BadRequestError, 401: errors.AuthenticationError, 403: errors.PermissionDeniedError}
 
-Send = Callable[[str, str, float, codec.Headers, bytes], Awaitable[codec.Response]]
-"""``HttpTransport._request``, which takes the method, the path, the deadline, the headers and the body."""
+
+class Send(Protocol):
+    """The signature of ``HttpTransport._request``."""
+
+    def __call__(
+        self, method: str, path: str, deadline_s: float, headers: codec.Headers, body: bytes, *, is_deduplicated: bool
+    ) -> Awaitable[codec.Response]:
+        """Send a request with retries."""
+        ...
 
 
 class HttpSubscriptions:
     """The HTTP implementation of ``SubscriptionTransport``.
 
-    HTTP has no idempotency key, so no write is resent after an ambiguous failure.
+    Only a write with an idempotency key is resent after an ambiguous failure. Other servers ignore the key, and
+    reject a repeated request.
     """
 
     def __init__(self, send: Send) -> None:
@@ -74,7 +84,7 @@ class HttpSubscriptions:
         self, name: str, worker: str, idempotency_key: str, timeout_s: float
     ) -> types.SubscriptionLeaseGrant:
         """Send ``POST /subscriptions/NAME/claim``."""
-        body = {"worker": worker}
+        body = {"worker": worker, "idempotency_key": idempotency_key}
         response = await self._request("POST", f"{_path(name)}/claim", timeout_s, body)
         document = json.loads(response.body)
         return decode_grant(name, document, document["token"], document["lease_ttl_ms"] / 1000)
@@ -85,13 +95,14 @@ class HttpSubscriptions:
         """Send ``POST /subscriptions/NAME/ack``."""
         encoded = [_encode_ack(ack) for ack in acks]
         body = {"wake_id": lease.wake_id, "generation": lease.generation, "acks": encoded, "done": done}
+        body["idempotency_key"] = uuid4().hex
         path = f"{_path(lease.subscription)}/ack"
         response = await self._request("POST", path, timeout_s, body, token=lease.token)
         return bool(json.loads(response.body)["next_wake"])
 
     async def release(self, lease: SubscriptionLeaseRef, timeout_s: float) -> None:
         """Send ``POST /subscriptions/NAME/release``."""
-        body = {"wake_id": lease.wake_id, "generation": lease.generation}
+        body = {"wake_id": lease.wake_id, "generation": lease.generation, "idempotency_key": uuid4().hex}
         await self._request("POST", f"{_path(lease.subscription)}/release", timeout_s, body, token=lease.token)
 
     async def signing_keys(self, timeout_s: float) -> list[types.SigningKey]:
@@ -99,15 +110,17 @@ class HttpSubscriptions:
         return decode_jwks((await self._request("GET", f"{codec.RESERVED_PREFIX}jwks.json", timeout_s)).body)
 
     async def _request(
-        self, method: str, path: str, timeout_s: float, body: object = None, *, token: str = ""
+        self, method: str, path: str, timeout_s: float, body: dict[str, Any] | None = None, *, token: str = ""
     ) -> codec.Response:
         headers: codec.Headers = [(b"content-type", b"application/json")]
         if token:
             headers.append((b"authorization", f"Bearer {token}".encode()))
         content = json.dumps(body).encode() if body is not None else b""
-        response = await self._send(method, path, loop_time() + timeout_s, headers, content)
+        has_key = body is not None and "idempotency_key" in body
+        response = await self._send(method, path, loop_time() + timeout_s, headers, content, is_deduplicated=has_key)
         if response.status >= 300:
-            raise _decode_error(response)
+            error = _decode_error(response)
+            raise to_unknown_outcome(error) if response.resent else error
         return response
 
 

@@ -5,12 +5,14 @@ from durable_streams_cluster.features.subscriptions import validation
 from durable_streams_cluster.features.subscriptions.routes import error_status
 from durable_streams_cluster.http_api.openapi import streams
 from durable_streams_cluster.http_api.openapi.model import (
+    ANY_STATUS,
     BOOLEAN,
     STRING,
     TIME,
     Content,
     Credential,
     Error,
+    Header,
     Operation,
     Schema,
     Section,
@@ -19,6 +21,7 @@ from durable_streams_cluster.http_api.openapi.model import (
     array,
     explain,
     integer,
+    matching,
     nullable,
     one_of,
     record,
@@ -62,10 +65,19 @@ _STREAM_ACK = record(
     checkpoint=_CHECKPOINT,
     retry_after_ms=explain(integer(0, validation.MAX_RETRY_AFTER_MS), "The backoff. Requires `checkpoint.error`."),
 )
+_IDEMPOTENCY_KEY: Schema = {**STRING, "maxLength": validation.MAX_OPAQUE_BYTES}
+_ENDING_KEY = explain(_IDEMPOTENCY_KEY, "A random value. With it, a retry succeeds although the lease has ended.")
+_CLAIM = record(
+    {"worker": explain(_NAME, "The worker's name.")},
+    idempotency_key=explain(
+        _IDEMPOTENCY_KEY, "A random value. Repeating it returns the same lease, with the work that is pending then."
+    ),
+)
 _ACK = record(
     _LEASE,
     acks={**_PATHS, "items": _STREAM_ACK},
     done=explain(BOOLEAN, "Whether to end the lease instead of renewing it."),
+    idempotency_key=_ENDING_KEY,
 )
 _SUMMARY = {
     "id": STRING,
@@ -99,6 +111,24 @@ _SUBSCRIPTION = record(
 )
 _WORK = array(record({**_LINK, "tail_offset": streams.OFFSET, "has_pending": BOOLEAN}, checkpoint=_CHECKPOINT))
 _GRANT = record({**_LEASE, "token": STRING, "streams": _WORK, "lease_ttl_ms": integer()})
+_WAKE = record(
+    {
+        "subscription_id": explain(STRING, "Check it, because the cluster signs the requests of all its users."),
+        **_LEASE,
+        "streams": _WORK,
+        "callback_url": explain(STRING, "The URL at which to acknowledge offsets and renew the lease."),
+        "callback_token": explain(STRING, "The bearer token for `callback_url`."),
+    }
+)
+_SIGNATURE = Header(
+    "Webhook-Signature",
+    "`t=TIMESTAMP,kid=KEY_ID,ed25519=SIGNATURE`. The signature covers the timestamp, a period and the raw body, and is "
+    "in base64url without padding. Verify it with that key of `/v1/stream/__ds/jwks.json`. The timestamp is in Unix "
+    "seconds; reject it if it is more than five minutes off.",
+    matching("t=[0-9]+,kid=[^,]+,ed25519=[A-Za-z0-9_-]{86}"),
+    is_required=True,
+)
+_WAKE_RESULT = record({}, done=explain(BOOLEAN, "Whether to acknowledge every `tail_offset` and end the lease."))
 _JWKS = record({"keys": array(record(dict.fromkeys(("kty", "crv", "x", "kid", "use", "alg"), STRING)))})
 
 
@@ -226,7 +256,7 @@ SECTION = Section(
             summary="Acquire the lease",
             scopes=_SCOPES,
             parameters=[_ID, streams.BODY_CODING],
-            body=_json(record({"worker": explain(_NAME, "The worker's name.")})),
+            body=_json(_CLAIM),
             is_body_required=True,
             responses={200: Success("The lease, its worker token and the pending streams.", (), _json(_GRANT))},
             errors=_change_errors("ALREADY_CLAIMED", "NO_PENDING_WORK", "SUBSCRIPTION_SUSPENDED"),
@@ -240,7 +270,7 @@ SECTION = Section(
             summary="End the lease without acknowledging",
             credentials=[_WORKER_TOKEN],
             parameters=[_ID, streams.BODY_CODING],
-            body=_json(record(_LEASE)),
+            body=_json(record(_LEASE, idempotency_key=_ENDING_KEY)),
             is_body_required=True,
             responses={204: Success("The lease has ended.")},
             errors=_change_errors("TOKEN_INVALID", "FENCED"),
@@ -252,6 +282,21 @@ SECTION = Section(
             summary="Get the keys that sign webhook requests",
             responses={200: Success("A JWK set.", [streams.CACHE_CONTROL], {"application/jwk-set+json": _JWKS})},
             errors=[streams.OVERLOADED, *streams.BODY_ERRORS, *streams.WRITE_ERRORS],
+        ),
+    ],
+    webhooks=[
+        Operation(
+            name="receiveWake",
+            request="POST WEBHOOK_URL",
+            summary="Receive a webhook request",
+            description="The cluster sends this request when a subscription of the type `webhook` has pending work.",
+            parameters=[_SIGNATURE],
+            body=_json(_WAKE),
+            is_body_required=True,
+            responses={
+                200: Success("The receiver holds the lease. Any 2xx status has this effect.", (), _json(_WAKE_RESULT)),
+                ANY_STATUS: Success("The delivery has failed. The cluster retries it with exponential backoff."),
+            },
         ),
     ],
 )

@@ -58,6 +58,7 @@ class RoutedRequest:
     worker_token: str
     base_url: str
     idempotency_key: str
+    """The key to use if the body has none."""
 
 
 class JsonHandler:
@@ -97,10 +98,12 @@ class JsonHandler:
             case "skip":
                 await api.skip(name, schemas.decode_skip(request.body), principal, await api.read_last_stream_id(name))
             case "claim":
-                worker = schemas.decode_worker(request.body)
-                return 200, schemas.encode_grant(await api.claim(name, worker, principal, key))
+                claim = schemas.decode_claim(request.body)
+                key = claim.idempotency_key or key
+                return 200, schemas.encode_grant(await api.claim(name, claim.worker, principal, key))
             case "ack" | "release":
                 body = schemas.decode_ack(request.body)
+                key = body.idempotency_key or key
                 lease = SubscriptionLeaseRef(name, body.wake_id, body.generation, request.worker_token)
                 if request.route.operation == "ack":
                     return 200, schemas.encode_ack_response(

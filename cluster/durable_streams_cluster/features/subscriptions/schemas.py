@@ -49,8 +49,11 @@ class _SkipBody(msgspec.Struct):
     stream: str
 
 
-class _ClaimBody(msgspec.Struct):
+class ClaimBody(msgspec.Struct):
+    """The body of a claim."""
+
     worker: str
+    idempotency_key: str = ""
 
 
 class _Ack(msgspec.Struct):
@@ -69,6 +72,7 @@ class AckBody(msgspec.Struct):
     generation: int
     acks: Annotated[list[_Ack], msgspec.Meta(max_length=validation.MAX_STREAMS_PER_REQUEST)] = []
     done: bool = False
+    idempotency_key: str = ""
 
     def stream_acks(self) -> list[types.StreamAck]:
         """Return the acknowledged offsets."""
@@ -110,9 +114,9 @@ def decode_skip(body: bytes) -> str:
     return _decode(body, _SkipBody).stream
 
 
-def decode_worker(body: bytes) -> str:
+def decode_claim(body: bytes) -> ClaimBody:
     """Decode the body of a claim request."""
-    return _decode(body, _ClaimBody).worker
+    return _decode(body, ClaimBody)
 
 
 def decode_ack(body: bytes) -> AckBody:

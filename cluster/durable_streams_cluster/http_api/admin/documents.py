@@ -9,7 +9,7 @@ from durable_streams_cluster.common.text import quote_value, truncate
 from durable_streams_cluster.common.version import __version__
 from durable_streams_cluster.transport.handshake import is_valid_node_name
 from durable_streams_proto.slots import MAX_SHARDS
-from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse
+from durable_streams_proto.v1.admin_pb2 import MemberStatus, StatusResponse, UsageResponse
 from durable_streams_proto.v1.peer_pb2 import LatencyHistogram, NodeStatusResponse, Traffic
 
 MAX_REQUEST_BYTES = 1024
@@ -45,6 +45,12 @@ def decode_transfer(body: bytes) -> TransferRequest:
     if request.shard is not None and not 0 <= request.shard < MAX_SHARDS:
         raise BadRequest("shard", "must be the ID of a shard")
     return request
+
+
+def describe_usage(usage: UsageResponse) -> Json:
+    """Return the document of ``GET /v1/admin/usage``."""
+    owners = [{"owner": each.owner, "streams": each.streams, "storedBytes": each.stored_bytes} for each in usage.owners]
+    return {"owners": owners}
 
 
 def describe_status(status: StatusResponse, gateway_traffic: Traffic | None) -> Json:

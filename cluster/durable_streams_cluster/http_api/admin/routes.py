@@ -1,23 +1,26 @@
-"""The routes of the admin API. Like their gRPC counterparts, they require the ``admin`` scope."""
+"""The routes of the admin API. They require the ``admin`` scope, except for the usage of a single tenant."""
 
 from collections.abc import Callable
 from typing import Protocol
 
 from durable_streams_cluster.api.validation import BadRequest
+from durable_streams_cluster.auth.policy import TENANT
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.common.errors import OutcomeUnknown, Unavailable
-from durable_streams_cluster.http_api import responses
+from durable_streams_cluster.http_api import requests, responses
 from durable_streams_cluster.http_api.admin import documents
 from durable_streams_cluster.http_api.admin.cross_site import CrossSiteGuard, restrict_to_same_origin
 from durable_streams_cluster.http_api.extensions import ExtensionHost, HttpApi, HttpRoutes, Request, Route, match_route
 from durable_streams_cluster.http_api.openapi.admin import SECTION
 from durable_streams_cluster.http_api.responses import Response
-from durable_streams_proto.v1.admin_pb2 import StatusResponse
+from durable_streams_proto.scopes import TENANTS_PREFIX
+from durable_streams_proto.v1.admin_pb2 import StatusResponse, UsageRequest, UsageResponse
 from durable_streams_proto.v1.peer_pb2 import MemberChangeRequest, MemberChangeResponse, Traffic
 
 PREFIX = b"/v1/admin/"
 _ROUTES = {
     PREFIX + b"status": {"GET": "admin.status", "HEAD": "admin.status"},
+    PREFIX + b"usage": {"GET": "admin.usage", "HEAD": "admin.usage"},
     PREFIX + b"transfer-leadership": {"POST": "admin.transfer_leadership"},
 }
 
@@ -27,6 +30,10 @@ class ClusterAdmin(Protocol):
 
     async def status(self, *, members_only: bool) -> StatusResponse:
         """Return the members' status in bounded time. Raises ClusterError."""
+        ...
+
+    async def usage(self, request: UsageRequest) -> UsageResponse:
+        """Return the storage used by each owner. Raises ClusterError."""
         ...
 
     async def change_membership(self, request: MemberChangeRequest) -> MemberChangeResponse:
@@ -50,6 +57,17 @@ def build_admin_routes(
 
     def authorize(request: Request, _target: None, principal: Principal) -> None:
         principal.check_admin()
+        check_host(request, principal)
+
+    def authorize_usage(request: Request, _target: None, principal: Principal) -> None:
+        kind, _, name = _decode_usage_request(request).owner.partition(" ")
+        if kind == TENANT and not principal.scopes.is_admin:
+            principal.check_list(f"{TENANTS_PREFIX}{name}/")
+        else:
+            principal.check_admin()
+        check_host(request, principal)
+
+    def check_host(request: Request, principal: Principal) -> None:
         if principal.is_anonymous:  # A page that uses DNS rebinding has no credentials.
             guard.check_host(request.headers)
 
@@ -57,6 +75,10 @@ def build_admin_routes(
         status = await admin.status(members_only=False)
         traffic = gateway_traffic() if gateway_traffic is not None else None
         return _same_origin(responses.json_document(documents.describe_status(status, traffic)))
+
+    async def get_usage(request: Request, _target: None, _principal: Principal) -> Response:
+        usage = await admin.usage(_decode_usage_request(request))
+        return _same_origin(responses.json_document(documents.describe_usage(usage)))
 
     async def transfer_leadership(request: Request, _target: None, principal: Principal) -> Response:
         _require_json(request)
@@ -66,10 +88,20 @@ def build_admin_routes(
 
     routes = {
         "admin.status": Route(authorize, get_status),
+        "admin.usage": Route(authorize_usage, get_usage),
         "admin.transfer_leadership": Route(authorize, transfer_leadership),
     }
     api = HttpApi(routes=routes, resolve=resolve, translate_error=_same_origin)
     return HttpRoutes(apis={PREFIX: api}, description=SECTION)
+
+
+def _decode_usage_request(request: Request) -> UsageRequest:
+    params = requests.decode_parameters(request.query, ("owner", "after"))
+    if params.get("owner") == "":
+        raise BadRequest("owner", "must not be empty; omit it to list all owners")
+    if "owner" in params and "after" in params:
+        raise BadRequest("after", "cannot be combined with owner")
+    return UsageRequest(owner=params.get("owner", ""), after=params.get("after", ""))
 
 
 def _require_json(request: Request) -> None:

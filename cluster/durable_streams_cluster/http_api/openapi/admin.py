@@ -6,6 +6,7 @@ from durable_streams_cluster.http_api.openapi.model import (
     STRING,
     Error,
     Operation,
+    Query,
     Schema,
     Section,
     Success,
@@ -107,6 +108,14 @@ _STATUS = record(
         "unusedPrefixes": explain(array(STRING), "The URLs of the old bucket prefixes that no shard needs anymore."),
     }
 )
+_OWNER_USAGE = record(
+    {
+        "owner": explain(STRING, "`tenant NAME`, an entry of the auth file, or a token's issuer and subject."),
+        "streams": explain(integer(), "The value that the `streams` quota limits."),
+        "storedBytes": explain(integer(), "The value that the `stored-bytes` quota limits."),
+    }
+)
+_USAGE = record({"owners": explain(array(_OWNER_USAGE), "Up to 1,000 owners, by name. A shorter page is the last.")})
 _TRANSFER: Schema = {
     **record(
         {},
@@ -131,6 +140,21 @@ SECTION = Section(
             "within two seconds is reported as unreachable.",
             scopes="`admin`",
             responses={200: Success("The status.", content={"application/json": _STATUS})},
+            errors=[*streams.API_ERRORS, *streams.ROUTE_ERRORS],
+        ),
+        Operation(
+            name="getUsage",
+            request="GET /v1/admin/usage",
+            routes=["admin.usage"],
+            summary="Get the usage that counts against quotas",
+            description="Streams have owners only if authentication is enabled. One replica of each shard answers, so "
+            "the latest writes may be missing.",
+            scopes="`admin`, or `list` on `tenants/NAME/` for the owner `tenant NAME`",
+            parameters=[
+                Query("owner", "Report only this owner, such as `tenant alice`, even if it stores nothing."),
+                Query("after", "List the owners that sort after this one. It excludes `owner`."),
+            ],
+            responses={200: Success("The usage on all shards together.", content={"application/json": _USAGE})},
             errors=[*streams.API_ERRORS, *streams.ROUTE_ERRORS],
         ),
         Operation(

@@ -134,11 +134,15 @@ class _Builder:
     def build(self, sections: Sequence[Section]) -> Json:
         """Return the document without ``openapi`` and ``servers``."""
         paths = defaultdict[str, Json](dict)
+        webhooks: Json = {}
         for section in sections:
+            listener_errors = general.LISTENER_ERRORS if section.server is None else ()
             for operation in section.operations:
-                paths[operation.path][operation.method.lower()] = self._operation(section, operation)
+                paths[operation.path][operation.method.lower()] = self._operation(section, operation, listener_errors)
+            for webhook in section.webhooks:
+                webhooks[webhook.name] = {webhook.method.lower(): self._operation(section, webhook, ())}
         tags = [{"name": section.title, "description": section.description} for section in sections]
-        return {"info": _INFO, "tags": tags, "paths": paths, "components": self._components}
+        return {"info": _INFO, "tags": tags, "paths": paths, "webhooks": webhooks, "components": self._components}
 
     def _share(self, kind: str, name: str, value: Any) -> Json:
         """Add a component and return a reference to it. Different components with one name get a numeric suffix."""
@@ -148,9 +152,9 @@ class _Builder:
             key = f"{name}.{count}"
         return {"$ref": f"#/components/{kind}/{key}"}
 
-    def _operation(self, section: Section, operation: Operation) -> Json:
+    def _operation(self, section: Section, operation: Operation, listener_errors: Sequence[Error]) -> Json:
         responses = {str(status or "default"): self._success(each) for status, each in operation.responses.items()}
-        errors = [*operation.errors, *(general.LISTENER_ERRORS if section.server is None else ())]
+        errors = [*operation.errors, *listener_errors]
         for status, group in group_by_status(errors).items():
             alternative = operation.responses.get(status) or operation.responses.get(ANY_STATUS)
             responses[str(status)] = self._error(group, alternative, has_body=operation.method != "HEAD")

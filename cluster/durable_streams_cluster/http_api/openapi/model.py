@@ -160,6 +160,7 @@ class Section:
         title: The name of the tag.
         description: What the operations have in common.
         operations: The operations, in reading order.
+        webhooks: The requests that the server sends to its users.
         views: The descriptions of the read views, by name. They extend the operation that reads a stream.
         server: OpenAPI's Server Object, if another listener serves the operations.
     """
@@ -167,5 +168,6 @@ class Section:
     title: str = ""
     description: str = ""
     operations: Sequence[Operation] = ()
+    webhooks: Sequence[Operation] = ()
     views: Mapping[str, str] = field(default_factory=dict)
     server: Mapping[str, Any] | None = None

@@ -60,7 +60,7 @@ def test_rejects_invalid_spec(fields: dict[str, Any], message: str) -> None:
 
 def test_decodes_link_claim_and_ack_bodies() -> None:
     assert validation.normalize_paths(schemas.decode_paths(b'{"streams": ["b", "/a/"]}'), 99) == ("a", "b")
-    assert schemas.decode_worker(b'{"worker": "Ada"}') == "Ada"
+    assert schemas.decode_claim(b'{"worker": "Ada"}').worker == "Ada"
     body = b'{"wake_id": "w", "generation": 7, "acks": [{"stream": "a", "offset": "1_2"}], "done": true, "new": 1}'
     ack = schemas.decode_ack(body)
     assert (ack.wake_id, ack.generation, ack.stream_acks(), ack.done) == ("w", 7, [StreamAck("a", "1_2")], True)
@@ -69,7 +69,7 @@ def test_decodes_link_claim_and_ack_bodies() -> None:
 @pytest.mark.parametrize("body", [b"", b"[]", b"{", b'{"worker": ""}', b'{"worker": 5}', b"\xff", b"[" * 100_000])
 def test_rejects_malformed_bodies(body: bytes) -> None:
     for decode in (
-        lambda data: validation.check_worker(schemas.decode_worker(data)),
+        lambda data: validation.check_worker(schemas.decode_claim(data).worker),
         schemas.decode_ack,
         schemas.decode_paths,
     ):
