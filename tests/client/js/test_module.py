@@ -50,6 +50,10 @@ def test_installs_from_checkout_with_types(tmp_path: Path) -> None:
     npm.run_tsc("--strict", "--noEmit", "--module", "nodenext", tmp_path / "main.mts")
 
 
+def test_verifies_webhook_requests() -> None:
+    npm.run_script(HERE / "webhooks.test.mjs", [])
+
+
 def test_official_client_shares_one_request() -> None:
     with running_server() as server:
         npm.run_script(HERE / "official_client.mjs", [server.url, "multiplexed"])

@@ -1,0 +1,133 @@
+export type ClusterOptions = {
+    /**
+     * The stream root, such as `https://streams.example.com/v1/stream/`.
+     */
+    url: string | URL;
+    /**
+     * The first entry of `signing.keys` in the cluster's auth file. Unless `token` is
+     * given, the backend mints and renews its own token, with the scopes `all:*` and `revoke`.
+     */
+    signingKey?: string;
+    /**
+     * The backend's token, or a function that is called
+     * before each request and returns a current one.
+     */
+    token?: string | (() => string | Promise<string>);
+    /**
+     * Sends the requests. The default is the global `fetch`.
+     */
+    fetch?: typeof fetch;
+};
+export type RequestOptions = {
+    query?: Record<string, string>;
+    /**
+     * An `Authorization` header replaces the backend's token.
+     */
+    headers?: Record<string, string>;
+    /**
+     * Its content type is JSON, unless `headers` has another one.
+     */
+    body?: string | Uint8Array<ArrayBuffer>;
+    /**
+     * Ends the request and its retries, which then throw the signal's reason.
+     */
+    signal?: AbortSignal;
+    /**
+     * How long to retry. The default is 30 seconds. With 0, there is only one attempt.
+     */
+    timeoutMs?: number;
+    /**
+     * How long to wait for one complete response. The default is 10 seconds.
+     */
+    attemptTimeoutMs?: number;
+};
+/**
+ * @typedef {object} ClusterOptions
+ * @property {string | URL} url The stream root, such as `https://streams.example.com/v1/stream/`.
+ * @property {string} [signingKey] The first entry of `signing.keys` in the cluster's auth file. Unless `token` is
+ *   given, the backend mints and renews its own token, with the scopes `all:*` and `revoke`.
+ * @property {string | (() => string | Promise<string>)} [token] The backend's token, or a function that is called
+ *   before each request and returns a current one.
+ * @property {typeof fetch} [fetch] Sends the requests. The default is the global `fetch`.
+ */
+/**
+ * @typedef {object} RequestOptions
+ * @property {Record<string, string>} [query]
+ * @property {Record<string, string>} [headers] An `Authorization` header replaces the backend's token.
+ * @property {string | Uint8Array<ArrayBuffer>} [body] Its content type is JSON, unless `headers` has another one.
+ * @property {AbortSignal} [signal] Ends the request and its retries, which then throw the signal's reason.
+ * @property {number} [timeoutMs] How long to retry. The default is 30 seconds. With 0, there is only one attempt.
+ * @property {number} [attemptTimeoutMs] How long to wait for one complete response. The default is 10 seconds.
+ */
+/** A request that the cluster has rejected or has not answered. */
+export declare class ClusterError extends Error {
+    /** The HTTP status, or 0 if there was no response. */
+    status: number;
+    /** The server's error code. It is `unreachable` without a response, and `http_error` for a proxy's response. */
+    code: string;
+    /** The headers of the response. */
+    headers: Headers;
+    /** The `error` object in the body of the response. */
+    details: Record<string, any>;
+    /**
+     * @param {string} message
+     * @param {{status: number, code: string, headers?: Headers, details?: Record<string, any>, cause?: unknown}} fields
+     */
+    constructor(message: string, { status, code, headers, details, cause }: {
+        status: number;
+        code: string;
+        headers?: Headers;
+        details?: Record<string, any>;
+        cause?: unknown;
+    });
+    /** Whether the same request may succeed later. It may also have taken effect already. */
+    get isTemporary(): boolean;
+}
+/** A backend's connection to a cluster. It holds no resources, so it needs no closing. */
+export declare class Cluster {
+    #private;
+    /**
+     * @param {ClusterOptions} options
+     * @throws {TypeError} The URL is not an absolute HTTP URL.
+     */
+    constructor(options: ClusterOptions);
+    /**
+     * Return the URL of a stream.
+     * @param {string} path The stream's path, without percent-encoding. The empty path selects the stream root.
+     * @throws {TypeError} The path is invalid.
+     */
+    urlOf(path: string): string;
+    /**
+     * The backend's credentials, for the `headers` option of the official packages.
+     * @returns {Record<string, () => Promise<string>>}
+     */
+    get headers(): Record<string, () => Promise<string>>;
+    /**
+     * Send an idempotent request. It is repeated after a broken connection and after the statuses 408, 429 and 5xx.
+     * @param {string} method
+     * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
+     * @param {RequestOptions} [options]
+     * @returns {Promise<Response>} A successful response, whose body has arrived completely.
+     * @throws {ClusterError} The cluster has rejected the request, or the timeout has expired.
+     */
+    request(method: string, target: string | URL, options?: RequestOptions): Promise<Response>;
+    /**
+     * Revoke every token that was issued to a user before this call. Within five seconds, the user's live reads end.
+     * @param {string} subject The `subject` of the user's tokens.
+     * @throws {ClusterError} The tokens may still be valid. The backend's token needs the `revoke` scope.
+     */
+    logout(subject: string): Promise<void>;
+    /**
+     * Delete all streams and Yjs documents of a tenant, which ends their live reads and the answers in flight.
+     * @param {string} tenant The name that was passed to `tenantPrefix`.
+     * @throws {ClusterError} Some streams may remain. Repeat the call.
+     */
+    deleteTenant(tenant: string): Promise<void>;
+}
+/**
+ * Wait for a time, or throw the signal's reason.
+ * @param {number} delayMs
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<void>}
+ */
+export declare function sleep(delayMs: number, signal?: AbortSignal): Promise<void>;

@@ -1,0 +1,71 @@
+// Tests of the verification of webhook requests, against a scripted key endpoint.
+import assert from "node:assert/strict";
+import { generateKeyPairSync, sign } from "node:crypto";
+import { afterEach, beforeEach, mock, test } from "node:test";
+import { Cluster, WebhookReceiver, WebhookVerificationError } from "durable-streams-cluster/server";
+
+const NOW_S = 1_800_000_000;
+const WAKE = { subscription_id: "billing", wake_id: "w", generation: 1, streams: [], callback_token: "t" };
+const { publicKey, privateKey } = generateKeyPairSync("ed25519");
+
+let keyIds;
+let fetchKeys;
+let receiver;
+
+beforeEach(() => {
+  mock.timers.enable({ apis: ["Date"], now: 1000 * NOW_S });
+  keyIds = ["one"];
+  const jwk = publicKey.export({ format: "jwk" });
+  fetchKeys = mock.fn(async () => Response.json({ keys: keyIds.map((kid) => ({ ...jwk, kid })) }));
+  receiver = new WebhookReceiver(new Cluster({ url: "http://cluster/", fetch: fetchKeys }), "billing");
+});
+
+afterEach(() => mock.timers.reset());
+
+function request({ body = JSON.stringify(WAKE), signedBody = body, timeS = NOW_S, keyId = "one", header } = {}) {
+  const signature = sign(null, Buffer.from(`${timeS}.${signedBody}`), privateKey).toString("base64url");
+  const headers = { "Webhook-Signature": header ?? `t=${timeS},kid=${keyId},ed25519=${signature}` };
+  return new Request("http://backend/", { method: "POST", headers, body });
+}
+
+test("concurrent requests share one fetch of the keys", async () => {
+  assert.deepEqual(await Promise.all([receiver.verify(request()), receiver.verify(request())]), [WAKE, WAKE]);
+  assert.equal(fetchKeys.mock.callCount(), 1);
+});
+
+for (const [name, fields] of Object.entries({
+  "a changed body": { signedBody: "{}" },
+  "an old timestamp": { timeS: NOW_S - 301 },
+  "a future timestamp": { timeS: NOW_S + 301 },
+  "an unknown key": { keyId: "other" },
+  "no signature": { header: "" },
+  "a malformed signature": { header: `t=${NOW_S},kid=one,ed25519=%` },
+  "another subscription": { body: JSON.stringify({ ...WAKE, subscription_id: "other" }) },
+  "an oversized body": { body: JSON.stringify(WAKE) + " ".repeat(4 << 20) },
+})) {
+  test(`rejects ${name}`, async () => {
+    assert.equal((await receiver.handle(request(fields), assert.fail)).status, 401);
+  });
+}
+
+test("an unknown key causes at most one fetch in five seconds", async () => {
+  await receiver.verify(request());
+  keyIds.push("two");
+  await assert.rejects(receiver.verify(request({ keyId: "two" })), WebhookVerificationError);
+  mock.timers.tick(5001);
+  assert.deepEqual(await receiver.verify(request({ keyId: "two" })), WAKE);
+  assert.equal(fetchKeys.mock.callCount(), 2);
+});
+
+test("if the keys cannot be fetched, a cached key works and another one gets 503", async () => {
+  await receiver.verify(request());
+  fetchKeys.mock.mockImplementation(async () => new Response(null, { status: 404 }));
+  mock.timers.tick(300_001);
+  assert.deepEqual(await receiver.verify(request({ timeS: NOW_S + 300 })), WAKE);
+  const unknown = request({ timeS: NOW_S + 300, keyId: "two" });
+  assert.equal((await receiver.handle(unknown, assert.fail, { onWarning() {} })).status, 503);
+});
+
+test("rejects an invalid option", async () => {
+  await assert.rejects(receiver.handle(request(), assert.fail, { timeoutMs: Infinity }), /invalid timeoutMs/);
+});

@@ -1,0 +1,1 @@
+"""The JavaScript worker and webhook receiver against real nodes."""

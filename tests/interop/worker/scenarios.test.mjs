@@ -1,0 +1,191 @@
+// Tests of the worker and the webhook receiver against a node. Usage: scenarios.test.mjs URL SIGNING_KEY
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import * as server from "durable-streams-cluster/server";
+
+const [url, signingKey] = process.argv.slice(2);
+const cluster = new server.Cluster({ url, signingKey });
+const FAST = { maxAttempts: 2, delayMs: 10, onWarning() {} };
+
+async function append(path, ...messages) {
+  await cluster.request("PUT", path, { headers: { "Content-Type": "application/json" } });
+  return cluster.request("POST", path, { body: JSON.stringify(messages) });
+}
+
+async function read(path) {
+  return (await cluster.request("GET", path)).json();
+}
+
+function subscribe(id, options) {
+  return server.createSubscription(cluster, id, { pattern: `${id}/*`, ...options });
+}
+
+/** Run a worker until the message "stop". Return the other messages with their attempt numbers. */
+async function work(id, handler = () => {}, options = {}) {
+  const stop = new AbortController();
+  const seen = [];
+  function handle(item) {
+    if (item.json() === "stop") return stop.abort();
+    seen.push(`${item.json()} ${item.attempt}`);
+    return handler(item, stop);
+  }
+  await server.runWorker(options.cluster ?? cluster, id, handle, { ...FAST, ...options, signal: stop.signal });
+  return seen;
+}
+
+test("a stop releases the lease and does not count as a failure", async () => {
+  await subscribe("stops");
+  await append("stops/a", "one", "two", "stop");
+  await work("stops", (item, stop) => {
+    if (item.json() === "two") stop.abort();
+    item.signal.throwIfAborted();
+  });
+  assert.equal((await read("__ds/subscriptions/stops")).holder, null);
+  assert.deepEqual(await work("stops"), ["two 1"]);
+});
+
+test("a handler that hangs is dead-lettered", async () => {
+  await subscribe("hangs");
+  await append("hangs/a", "hang", "stop");
+  assert.deepEqual(await work("hangs", () => new Promise(() => {}), { timeoutMs: 20 }), ["hang 1", "hang 2"]);
+  assert.equal((await read("hangs/a.dead-letters/hangs"))[0].error, "TimeoutError");
+});
+
+test("a handler that blocks the event loop until the lease expires is dead-lettered", async () => {
+  await subscribe("blocks", { leaseMs: 1000 });
+  await append("blocks/a", "block", "stop");
+  async function block(item) {
+    const isHeld = `(await (await fetch(process.argv[1], JSON.parse(process.argv[2]))).json()).holder`;
+    const init = JSON.stringify({ headers: { Authorization: await cluster.headers.Authorization() } });
+    const target = cluster.urlOf("__ds/subscriptions/blocks");
+    execFileSync(process.execPath, ["--input-type=module", "--eval", `while (${isHeld});`, target, init]);
+    await once(item.signal, "abort");
+    item.signal.throwIfAborted();
+  }
+  assert.deepEqual(await work("blocks", block), ["block 1", "block 2"]);
+  assert.equal((await read("blocks/a.dead-letters/blocks"))[0].error, "WorkerLost");
+});
+
+test("the work continues while the wake stream is unavailable", async () => {
+  await subscribe("polls");
+  await append("polls/a", "one", "stop");
+  const proxy = async (target, init) =>
+    target.pathname.includes("/wakes/") ? new Response(null, { status: 503 }) : fetch(target, init);
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: proxy }) };
+  assert.deepEqual(await work("polls", undefined, options), ["one 1"]);
+});
+
+test("a slow handler does not delay a stream that is created later", async () => {
+  await subscribe("slow");
+  await append("slow/a", "slow");
+  const seen = await work("slow", async (item) => {
+    const stopped = once(item.signal, "abort");
+    await append("slow/b", "stop");
+    await stopped;
+  });
+  assert.deepEqual(seen, ["slow 1"]);
+});
+
+test("an idle worker is woken by a new message", async () => {
+  await subscribe("idle");
+  async function appendOnLongPoll(target, init) {
+    if (target.searchParams.has("live")) await append("idle/a", "one", "stop");
+    return fetch(target, init);
+  }
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: appendOnLongPoll }) };
+  assert.deepEqual(await work("idle", undefined, options), ["one 1"]);
+});
+
+test("an outage that outlasts the lease neither repeats a message nor counts against it", async () => {
+  await subscribe("outage", { leaseMs: 1000 });
+  await append("outage/a", "one", "two", "stop");
+  let isDown = false;
+  const proxy = async (target, init) => (isDown ? new Response("Bad Gateway", { status: 502 }) : fetch(target, init));
+  async function handle(item) {
+    if (item.json() !== "one") return;
+    isDown = true;
+    await once(item.signal, "abort");
+    isDown = false;
+  }
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: proxy }) };
+  assert.deepEqual(await work("outage", handle, options), ["one 1", "two 1"]);
+});
+
+test("lost responses repeat no message and no dead letter", async () => {
+  await subscribe("lossy");
+  await append("lossy/a", "one", "poison", "stop");
+  const answered = new Set();
+  async function loseFirstResponse(target, init) {
+    const response = await fetch(target, init);
+    if (init.method !== "POST" || answered.has(init.body)) return response;
+    answered.add(init.body);
+    throw new TypeError("fetch failed");
+  }
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: loseFirstResponse }) };
+  const seen = await work("lossy", (item) => assert.notEqual(item.json(), "poison"), options);
+  assert.deepEqual(seen, ["one 1", "poison 1", "poison 2"]);
+  assert.equal((await read("lossy/a.dead-letters/lossy")).length, 1);
+});
+
+test("trimmed data and a deleted stream are skipped", async () => {
+  await subscribe("gone");
+  await append("gone/a", "one");
+  await append("gone/b", "deleted");
+  const trimmed = await append("gone/a", "trimmed");
+  await append("gone/a", "two", "stop");
+  async function handle(item) {
+    if (item.json() !== "one") return;
+    const headers = { "Stream-Trim-Before": trimmed.headers.get("stream-next-offset") };
+    await cluster.request("PATCH", "gone/a", { headers });
+  }
+  let isDeleted = false;
+  async function deleteAfterClaim(target, init) {
+    const response = await fetch(target, init);
+    if (target.pathname.endsWith("/claim") && !isDeleted) {
+      isDeleted = true;
+      await cluster.request("DELETE", "gone/b");
+    }
+    return response;
+  }
+  const options = { cluster: new server.Cluster({ url, signingKey, fetch: deleteAfterClaim }) };
+  assert.deepEqual(await work("gone", handle, options), ["one 1", "two 1"]);
+});
+
+test("a worker fails if its subscription does not exist", async () => {
+  await assert.rejects(work("missing"), { code: "SUBSCRIPTION_NOT_FOUND" });
+});
+
+test("a webhook receiver retries and dead-letters a message", async () => {
+  const receiver = new server.WebhookReceiver(cluster, "hooks");
+  const seen = [];
+  function handle(item) {
+    seen.push(item.json());
+    assert.notEqual(item.json(), "poison");
+  }
+  const http = createServer(async (incoming, outgoing) => {
+    const init = { method: "POST", headers: incoming.headers, body: incoming, duplex: "half" };
+    const response = await receiver.handle(new Request("http://localhost/", init), handle, FAST);
+    outgoing.writeHead(response.status, { Connection: "close" }).end();
+    if (seen.includes("last")) http.close();
+  });
+  await once(http.listen(0, "127.0.0.1"), "listening");
+  const closed = once(http, "close");
+  await subscribe("hooks", { webhook: `http://127.0.0.1:${http.address().port}/` });
+  await append("hooks/a", "first", "poison", "last");
+  await closed;
+  assert.deepEqual(seen, ["first", "poison", "poison", "last"]);
+  assert.equal((await read("hooks/a.dead-letters/hooks"))[0].data, '["poison"]');
+  assert.equal((await read("__ds/subscriptions/hooks")).pending, false);
+});
+
+test("a backend without the admin scope reads a tenant's usage", async () => {
+  for (const tenant of ["ann b+c@é", "a/b"]) {
+    assert.deepEqual(await server.getTenantUsage(cluster, tenant), { streams: 0, storedBytes: 0 });
+    const content = { headers: { "Content-Type": "text/plain" }, body: "abc" };
+    await cluster.request("PUT", `${server.tenantPrefix(tenant)}a`, content);
+    assert.deepEqual(await server.getTenantUsage(cluster, tenant), { streams: 1, storedBytes: 3 });
+  }
+});
