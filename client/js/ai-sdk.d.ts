@@ -19,6 +19,7 @@ export type SyncOptions = {
     fetch?: typeof fetch;
     /**
      * Receives each failure that is being retried. By default, it is logged.
+     * If the backend has responded, the error has its `status`, such as 401 after a logout.
      */
     onRetry?: (error: unknown) => void;
 };
@@ -39,6 +40,7 @@ export type SyncOptions = {
  * @property {string} [api] The base URL of the backend's routes. The default is `/api/chat`.
  * @property {typeof fetch} [fetch] Sends the requests, for example with extra headers.
  * @property {(error: unknown) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
+ *   If the backend has responded, the error has its `status`, such as 401 after a logout.
  */
 /**
  * Load a chat, and keep it up to date with other tabs and across broken connections.

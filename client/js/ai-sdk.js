@@ -3,6 +3,8 @@
 /** `Chat` has no public change listener, so its state is polled in memory. */
 const CHECK_INTERVAL_MS = 50;
 const RETRY_DELAY_MS = 1000;
+/** How long a request may wait for its response. It exceeds the duration of the backend's long poll. */
+const RESPONSE_TIMEOUT_MS = 60_000;
 const PENDING_TOOL_STATES = ["input-available", "approval-requested"];
 
 /**
@@ -23,6 +25,7 @@ const PENDING_TOOL_STATES = ["input-available", "approval-requested"];
  * @property {string} [api] The base URL of the backend's routes. The default is `/api/chat`.
  * @property {typeof fetch} [fetch] Sends the requests, for example with extra headers.
  * @property {(error: unknown) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
+ *   If the backend has responded, the error has its `status`, such as 401 after a logout.
  */
 
 /**
@@ -78,8 +81,18 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   /** @param {string} path */
   async function request(path, method = "GET") {
     const url = `${api}/${encodeURIComponent(chat.id)}${path}`;
-    const response = await fetch(url, method === "GET" ? { signal } : { method, keepalive: true });
-    if (!response.ok) throw new Error(`${method} ${url} failed: ${response.status} ${await response.text()}`);
+    const timeout = new AbortController();
+    const onTimeout = () => timeout.abort(new Error(`${method} ${url} timed out after ${RESPONSE_TIMEOUT_MS} ms`));
+    const timer = setTimeout(onTimeout, RESPONSE_TIMEOUT_MS);
+    const init =
+      method === "GET"
+        ? { signal: AbortSignal.any([signal, timeout.signal]) }
+        : { method, keepalive: true, signal: timeout.signal };
+    const response = await fetch(url, init).finally(() => clearTimeout(timer));
+    if (!response.ok) {
+      const { status } = response;
+      throw Object.assign(new Error(`${method} ${url} failed: ${status} ${await response.text()}`), { status });
+    }
     return response.status === 204 ? null : response.json();
   }
 

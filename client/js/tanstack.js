@@ -5,6 +5,7 @@ import { connect, ReadError } from "./durable-streams.js";
 const RESPONSE_STARTED = "durable-streams.response-started";
 const MESSAGES_REPLACED = "durable-streams.messages-replaced";
 const RETRY_MS = 1000;
+const HISTORY_TIMEOUT_MS = 30_000;
 const TERMINAL_TYPES = ["RUN_FINISHED", "RUN_ERROR"];
 /** The end of a run after which a request keeps waiting for another run. The same run can be replayed later. */
 const INTERMEDIATE = { type: "RUN_FINISHED", finishReason: "tool_calls", outcome: undefined };
@@ -37,6 +38,7 @@ const CANCELLED = { finishReason: "stop", outcome: { type: "cancelled" } };
  * @returns {ChatConnection}
  */
 export function chatConnection({ api, ...options }) {
+  const onRetry = options.onRetry ?? console.warn;
   const streams = connect(options);
   const root = String([options.url].flat()[0]).replace(/\/?$/, "/");
   const state = new ClientState();
@@ -59,13 +61,26 @@ export function chatConnection({ api, ...options }) {
     (options.fetch ?? fetch)(url, { credentials: options.credentials, ...init }).then(checkStatus);
 
   /**
+   * Load the history. A request without a response fails after a timeout, so that it is retried.
+   * @param {AbortSignal} signal
+   */
+  async function loadHistory(signal) {
+    const timeout = new AbortController();
+    const onTimeout = () => timeout.abort(new Error(`GET ${api} got no response within ${HISTORY_TIMEOUT_MS} ms`));
+    const timer = setTimeout(onTimeout, HISTORY_TIMEOUT_MS);
+    const request = callBackend(api, { signal: AbortSignal.any([signal, timeout.signal]) });
+    const response = await request.finally(() => clearTimeout(timer));
+    return response.json();
+  }
+
+  /**
    * Yield the history and the events after it, until another page replaces messages.
    * @param {AbortSignal} signal
    */
   async function* follow(signal) {
     const accepted = await reply;
     /** @type {History} */
-    const history = accepted ?? (await (await callBackend(api, { signal })).json());
+    const history = accepted ?? (await loadHistory(signal));
     signal.throwIfAborted();
     reply = undefined;
     responseId = history.responseId;
@@ -122,7 +137,7 @@ export function chatConnection({ api, ...options }) {
       } catch (error) {
         if (interrupted.aborted) continue;
         if (!isTemporary(error)) throw error;
-        options.onRetry?.(/** @type {Error} */ (error));
+        onRetry(/** @type {Error} */ (error));
         await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
       }
     }
