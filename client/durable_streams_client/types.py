@@ -316,6 +316,8 @@ class KnownStream:
 
     stream_id: str
     offset: Offset | None
+    reported_at_ms: int = 0
+    """The server's time when a multiplexed read last reported the stream."""
 
 
 @dataclass(frozen=True, slots=True)

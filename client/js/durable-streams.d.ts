@@ -7,6 +7,8 @@ export type Options = {
     /**
      * Returns a bearer token for requests that have no
      * credentials of their own. It is called before the first request, and again when the server responds with 401.
+     * `null` means that the user is logged out, and ends the reads with status 401. After any other result that is not
+     * an accepted token, an exception, or 5 seconds without a result, live reads wait and call it again.
      */
     token?: () => string | null | Promise<string | null>;
     /**
@@ -14,15 +16,19 @@ export type Options = {
      */
     credentials?: RequestCredentials;
     /**
-     * Receives each failure that is being retried. By default, only exceeded
-     * limits are logged.
+     * Receives each failure that is being retried. By default, it is logged.
      */
     onRetry?: (error: Error) => void;
+    /**
+     * Receives each new state of the connection.
+     */
+    onStateChange?: (state: ConnectionState) => void;
     /**
      * Sends the requests. The default is the global `fetch` at the time of `connect`.
      */
     fetch?: typeof fetch;
 };
+export type ConnectionState = "idle" | "connecting" | "connected" | "reconnecting" | "logged-out";
 export type FollowOptions = {
     /**
      * `data` (the default) reports streams and their data, `streams`
@@ -38,18 +44,32 @@ export type FollowOptions = {
      */
     signal?: AbortSignal;
 };
-export type PrefixEvent = {
-    type: "created";
-    path: string;
-    contentType: string;
-    metadata: Record<string, unknown>;
-} | {
+export type FollowStreamOptions = {
+    /**
+     * Where to start: `-1` (the default), `now`, or the `offset` of an earlier event.
+     */
+    offset?: string;
+    /**
+     * Ends the iteration.
+     */
+    signal?: AbortSignal;
+};
+export type StreamEvent = {
     type: "data";
     path: string;
     data: unknown[] | string | Uint8Array;
     offset: string;
 } | {
-    type: "closed" | "deleted";
+    type: "closed";
+    path: string;
+};
+export type PrefixEvent = StreamEvent | {
+    type: "created";
+    path: string;
+    contentType: string;
+    metadata: Record<string, unknown>;
+} | {
+    type: "deleted";
     path: string;
 } | {
     type: "error";
@@ -68,6 +88,14 @@ export type Connection = {
      * events of all streams whose path starts with `prefix`. Throws a `ReadError` if the server refuses the prefix.
      */
     follow: (prefix: string, options?: FollowOptions) => AsyncGenerator<PrefixEvent, void, void>;
+    /**
+     *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
+     */
+    followStream: (path: string, options?: FollowStreamOptions) => AsyncGenerator<StreamEvent, void, void>;
+    /**
+     * The current state.
+     */
+    state: ConnectionState;
 };
 /**
  * @typedef {object} Options
@@ -75,10 +103,16 @@ export type Connection = {
  *   roots of several nodes or gateways of one deployment.
  * @property {() => string | null | Promise<string | null>} [token] Returns a bearer token for requests that have no
  *   credentials of their own. It is called before the first request, and again when the server responds with 401.
+ *   `null` means that the user is logged out, and ends the reads with status 401. After any other result that is not
+ *   an accepted token, an exception, or 5 seconds without a result, live reads wait and call it again.
  * @property {RequestCredentials} [credentials] The default for the `credentials` option of `fetch`.
- * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, only exceeded
- *   limits are logged.
+ * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
+ * @property {(state: ConnectionState) => void} [onStateChange] Receives each new state of the connection.
  * @property {typeof fetch} [fetch] Sends the requests. The default is the global `fetch` at the time of `connect`.
+ */
+/**
+ * The state of the live reads. It is `idle` if there are none, and `reconnecting` while a failure delays any of them.
+ * @typedef {"idle" | "connecting" | "connected" | "reconnecting" | "logged-out"} ConnectionState
  */
 /**
  * @typedef {object} FollowOptions
@@ -88,10 +122,20 @@ export type Connection = {
  * @property {AbortSignal} [signal] Ends the iteration.
  */
 /**
- * An event under a prefix. `data` is an array of messages for JSON, a string for `text/*`, and otherwise bytes.
- * @typedef {{type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
- *   | {type: "data", path: string, data: unknown[] | string | Uint8Array, offset: string}
- *   | {type: "closed" | "deleted", path: string}
+ * @typedef {object} FollowStreamOptions
+ * @property {string} [offset] Where to start: `-1` (the default), `now`, or the `offset` of an earlier event.
+ * @property {AbortSignal} [signal] Ends the iteration.
+ */
+/**
+ * An event of a stream. `data` is an array of messages for JSON, a string for `text/*`, and otherwise bytes.
+ * @typedef {{type: "data", path: string, data: unknown[] | string | Uint8Array, offset: string}
+ *   | {type: "closed", path: string}} StreamEvent
+ */
+/**
+ * An event under a prefix.
+ * @typedef {StreamEvent
+ *   | {type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
+ *   | {type: "deleted", path: string}
  *   | {type: "error", path: string, error: ReadError}
  *   | {type: "listed"}} PrefixEvent
  */
@@ -100,6 +144,9 @@ export type Connection = {
  * @property {typeof fetch} fetch Like the global `fetch`, but live reads under the stream root share one request.
  * @property {(prefix: string, options?: FollowOptions) => AsyncGenerator<PrefixEvent, void, void>} follow Yields the
  *   events of all streams whose path starts with `prefix`. Throws a `ReadError` if the server refuses the prefix.
+ * @property {(path: string, options?: FollowStreamOptions) => AsyncGenerator<StreamEvent, void, void>} followStream
+ *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
+ * @property {ConnectionState} state The current state.
  */
 /** An error that the server reported for a read. */
 export declare class ReadError extends Error {

@@ -10,6 +10,13 @@ const MAX_BACKOFF_MS = 5000;
 const MIN_HEALTHY_MS = 1000;
 const WATCHDOG_INTERVAL_MS = 1000;
 const CONNECT_TIMEOUT_MS = 10_000;
+const TOKEN_TIMEOUT_MS = 5000;
+/** A token consists of visible ASCII characters, and fits into the request headers that proxies accept. */
+const TOKEN_PATTERN = /^[!-~]{1,8000}$/;
+/** The size of the entries of one request behind a firewall that rejects bodies above 8 KiB. */
+const SMALL_BODY_BYTES = 8000;
+/** The size that an entry's ID and its separators add to a request. */
+const ENTRY_OVERHEAD = 20;
 /** The server sends a comment at least every 15 seconds. */
 const SILENCE_TIMEOUT_MS = 40_000;
 /** How long a read may report 503 before the request moves to the next URL. */
@@ -31,10 +38,17 @@ const EVENT_OVERHEAD = 100;
  *   roots of several nodes or gateways of one deployment.
  * @property {() => string | null | Promise<string | null>} [token] Returns a bearer token for requests that have no
  *   credentials of their own. It is called before the first request, and again when the server responds with 401.
+ *   `null` means that the user is logged out, and ends the reads with status 401. After any other result that is not
+ *   an accepted token, an exception, or 5 seconds without a result, live reads wait and call it again.
  * @property {RequestCredentials} [credentials] The default for the `credentials` option of `fetch`.
- * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, only exceeded
- *   limits are logged.
+ * @property {(error: Error) => void} [onRetry] Receives each failure that is being retried. By default, it is logged.
+ * @property {(state: ConnectionState) => void} [onStateChange] Receives each new state of the connection.
  * @property {typeof fetch} [fetch] Sends the requests. The default is the global `fetch` at the time of `connect`.
+ */
+
+/**
+ * The state of the live reads. It is `idle` if there are none, and `reconnecting` while a failure delays any of them.
+ * @typedef {"idle" | "connecting" | "connected" | "reconnecting" | "logged-out"} ConnectionState
  */
 
 /**
@@ -46,10 +60,22 @@ const EVENT_OVERHEAD = 100;
  */
 
 /**
- * An event under a prefix. `data` is an array of messages for JSON, a string for `text/*`, and otherwise bytes.
- * @typedef {{type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
- *   | {type: "data", path: string, data: unknown[] | string | Uint8Array, offset: string}
- *   | {type: "closed" | "deleted", path: string}
+ * @typedef {object} FollowStreamOptions
+ * @property {string} [offset] Where to start: `-1` (the default), `now`, or the `offset` of an earlier event.
+ * @property {AbortSignal} [signal] Ends the iteration.
+ */
+
+/**
+ * An event of a stream. `data` is an array of messages for JSON, a string for `text/*`, and otherwise bytes.
+ * @typedef {{type: "data", path: string, data: unknown[] | string | Uint8Array, offset: string}
+ *   | {type: "closed", path: string}} StreamEvent
+ */
+
+/**
+ * An event under a prefix.
+ * @typedef {StreamEvent
+ *   | {type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
+ *   | {type: "deleted", path: string}
  *   | {type: "error", path: string, error: ReadError}
  *   | {type: "listed"}} PrefixEvent
  */
@@ -59,6 +85,9 @@ const EVENT_OVERHEAD = 100;
  * @property {typeof fetch} fetch Like the global `fetch`, but live reads under the stream root share one request.
  * @property {(prefix: string, options?: FollowOptions) => AsyncGenerator<PrefixEvent, void, void>} follow Yields the
  *   events of all streams whose path starts with `prefix`. Throws a `ReadError` if the server refuses the prefix.
+ * @property {(path: string, options?: FollowStreamOptions) => AsyncGenerator<StreamEvent, void, void>} followStream
+ *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
+ * @property {ConnectionState} state The current state.
  */
 
 /** An error that the server reported for a read. */
@@ -79,21 +108,19 @@ export class ReadError extends Error {
  */
 export function connect(options) {
   const transport = new Transport(options);
-  /** @type {Map<string, Multiplexer>} */
-  const multiplexers = new Map();
   /** @type {Set<StreamRead>} The reads that wait for their caller's next request. */
   const idleReads = new Set();
 
   /**
-   * Return the key of a set of credentials, and a function that returns their multiplexer. Any header may be one.
+   * Return the key of a set of credentials, and a function that returns a multiplexer for them. Any header may be one.
    * @param {Headers} headers
    */
   function groupBy(headers, credentials = options.credentials) {
     const key = JSON.stringify([credentials, ...headers]);
-    function getMultiplexer() {
-      const onIdle = () => multiplexers.delete(key);
-      if (!multiplexers.has(key)) multiplexers.set(key, new Multiplexer(transport, { headers, credentials }, onIdle));
-      return /** @type {Multiplexer} */ (multiplexers.get(key));
+    /** @param {number} entryBytes The size of an entry that must fit. */
+    function getMultiplexer(entryBytes) {
+      const existing = [...transport.multiplexers].find((each) => each.key === key && each.hasRoomFor(entryBytes));
+      return existing ?? new Multiplexer(transport, key, { headers, credentials });
     }
     return { key, getMultiplexer };
   }
@@ -116,22 +143,93 @@ export function connect(options) {
     return response ?? transport.sendWithFailover(url, init);
   }
 
-  /** @type {Connection["follow"]} */
-  async function* follow(prefix, { include = "data", offset, signal } = {}) {
-    if (signal?.aborted) return;
-    const read = new PrefixRead(groupBy(new Headers()).getMultiplexer, prefix, include, offset);
-    const end = () => read.end();
-    signal?.addEventListener("abort", end);
-    try {
-      for (let event; (event = await read.next()) && !signal?.aborted; ) yield event;
-      if (read.error && !signal?.aborted) throw read.error;
-    } finally {
-      signal?.removeEventListener("abort", end);
-      end();
-    }
+  const { getMultiplexer } = groupBy(new Headers());
+  return {
+    fetch: multiplexedFetch,
+    follow: (prefix, { include = "data", offset, signal } = {}) =>
+      iterate(new PrefixRead(getMultiplexer, prefix, include, offset), signal),
+    followStream: (path, { offset, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset), signal),
+    get state() {
+      return transport.state;
+    },
+  };
+}
+
+/**
+ * Yield the items of a read until it ends or the signal aborts.
+ * @template Item
+ * @param {Read<Item>} read
+ * @param {AbortSignal} [signal]
+ * @returns {AsyncGenerator<Item, void, void>}
+ */
+async function* iterate(read, signal) {
+  if (signal?.aborted) return;
+  const end = () => read.end();
+  signal?.addEventListener("abort", end);
+  try {
+    for (let item; (item = await read.next()) && !signal?.aborted; ) yield item;
+    if (read.error && !signal?.aborted) throw read.error;
+  } finally {
+    signal?.removeEventListener("abort", end);
+    end();
+  }
+}
+
+/** The cache of the application's token. It keeps only a well-formed token, and never a failure. */
+class TokenCache {
+  isLoggedOut = false;
+  /** @type {string | undefined} */
+  #token;
+  /** @type {Promise<string | null> | undefined} */
+  #pending;
+  #getToken;
+
+  /** @param {NonNullable<Options["token"]>} getToken */
+  constructor(getToken) {
+    this.#getToken = getToken;
   }
 
-  return { fetch: multiplexedFetch, follow };
+  /** Return a token, or null if the user is logged out. Concurrent callers share one call of the function. */
+  async get() {
+    if (this.#token) return this.#token;
+    this.#pending ??= this.#requestWithTimeout().finally(() => (this.#pending = undefined));
+    return this.#pending;
+  }
+
+  /** @param {string} rejectedToken */
+  discard(rejectedToken) {
+    if (this.#token === rejectedToken) this.#token = undefined;
+  }
+
+  /** @returns {Promise<string | null>} */
+  #requestWithTimeout() {
+    return new Promise((resolve, reject) => {
+      const onTimeout = () => reject(new Error(`the token function did not return within ${TOKEN_TIMEOUT_MS} ms`));
+      const timer = setTimeout(onTimeout, TOKEN_TIMEOUT_MS);
+      this.#request()
+        .then(resolve, reject)
+        .finally(() => clearTimeout(timer));
+    });
+  }
+
+  /** Call the function. A token that arrives after the timeout is still stored, so that a slow backend works. */
+  async #request() {
+    let result;
+    try {
+      result = await this.#getToken();
+    } catch (cause) {
+      // A TypeError would be taken for a network error of the stream server.
+      throw new Error(`the token function failed: ${cause}`, { cause });
+    }
+    this.isLoggedOut = result === null;
+    if (result === null) return null;
+    if (typeof result !== "string" || !TOKEN_PATTERN.test(result.trim())) {
+      // The value may contain a secret, so the message omits it.
+      throw new Error("the token function must return a bearer token, or null if the user is logged out");
+    }
+    this.#token = result.trim();
+    return this.#token;
+  }
 }
 
 /** The sender of HTTP requests. It chooses the server and adds the token. */
@@ -139,9 +237,14 @@ class Transport {
   /** The time until which live reads use plain requests. */
   fallbackUntil = 0;
   hasMultiplexed = false;
+  /** The limit on the entries of one multiplexed request. It is lowered once a large request has been blocked. */
+  maxBodyBytes = Infinity;
+  /** @type {Set<Multiplexer>} */
+  multiplexers = new Set();
+  /** @type {ConnectionState} */
+  #reportedState = "idle";
   #options;
-  /** @type {Promise<string | null> | undefined} */
-  #token;
+  #tokens;
 
   /** @param {Options} options */
   constructor(options) {
@@ -150,7 +253,34 @@ class Transport {
     this.root = this.roots[0];
     // Bound now, so that the application can replace the global function with the connection's.
     this.fetch = (options.fetch ?? fetch).bind(globalThis);
-    this.onRetry = options.onRetry ?? warnAboutLimit;
+    this.onRetry = options.onRetry ?? console.warn;
+    this.#tokens = options.token && new TokenCache(options.token);
+  }
+
+  /** @returns {ConnectionState} */
+  get state() {
+    const states = Array.from(this.multiplexers, (multiplexer) => multiplexer.state);
+    if (states.length === 0) return this.#tokens?.isLoggedOut ? "logged-out" : "idle";
+    if (states.includes("reconnecting")) return "reconnecting";
+    return states.includes("connecting") ? "connecting" : "connected";
+  }
+
+  /** Tell the application if the state has changed. The call is deferred, so that an exception cannot stop a read. */
+  reportState() {
+    queueMicrotask(() => {
+      const { state } = this;
+      if (state === this.#reportedState) return;
+      this.#reportedState = state;
+      this.#options.onStateChange?.(state);
+    });
+  }
+
+  /**
+   * Return whether a request with these headers gets its credentials from the application's token function.
+   * @param {HeadersInit} [headers]
+   */
+  usesToken(headers) {
+    return Boolean(this.#tokens) && !new Headers(headers).has("authorization");
   }
 
   /**
@@ -203,30 +333,38 @@ class Transport {
     const url = new URL(href);
     const headers = new Headers(init.headers);
     const credentials = init.credentials ?? this.#options.credentials;
-    const usesToken = this.#options.token && !headers.has("authorization") && !url.searchParams.has("access_token");
+    const tokens = this.usesToken(headers) && !url.searchParams.has("access_token") ? this.#tokens : undefined;
     for (let mayRepeat = !(init.body instanceof ReadableStream); ; mayRepeat = false) {
-      const pendingToken = usesToken ? (this.#token ??= this.#requestToken()) : undefined;
-      const token = await pendingToken;
+      const token = await tokens?.get();
+      this.reportState();
+      if (token === null) {
+        return Response.json({ error: { code: "logged_out", message: "the user is logged out" } }, { status: 401 });
+      }
       if (token) headers.set("authorization", `Bearer ${token}`);
       const response = await this.fetch(url.href, { ...init, headers, credentials });
-      if (response.status !== 401 || !usesToken) return response;
-      if (this.#token === pendingToken) this.#token = undefined;
+      if (response.status !== 401 || !token) return response;
+      tokens?.discard(token);
       if (!mayRepeat) return response;
       await response.body?.cancel();
     }
   }
-
-  #requestToken() {
-    const token = Promise.resolve().then(this.#options.token);
-    token.catch(() => (this.#token = undefined));
-    return token;
-  }
 }
 
-/** The multiplexed request of one set of credentials. It is reopened whenever it ends or a read is added. */
+/**
+ * A multiplexed request. It is reopened whenever it ends or a read is added.
+ *
+ * Each set of credentials has one, or several if a firewall limits the size of a request.
+ */
 class Multiplexer {
-  /** @type {Map<string, StreamRead | PrefixRead>} By ID. IDs are not reused, so a removed read gets no events. */
+  /** @type {ConnectionState} */
+  state = "connecting";
+  /**
+   * By ID. IDs are not reused, so a removed read gets no events.
+   * @type {Map<string, StreamRead | EventRead | PrefixRead | PrefixMember>}
+   */
   #reads = new Map();
+  /** The sum of the reads' `entryBytes`. */
+  #bodyBytes = 0;
   /** The reads whose ID is lower were part of a request that the server accepted. */
   #firstNewId = 0;
   #nextId = 0;
@@ -240,37 +378,54 @@ class Multiplexer {
   #onOnline = () => this.#open();
   #transport;
   #init;
-  #onIdle;
 
   /**
    * @param {Transport} transport
+   * @param {string} key Identifies the credentials.
    * @param {RequestInit} init
-   * @param {() => void} onIdle Called when the last read is removed. The multiplexer must not be used afterwards.
    */
-  constructor(transport, init, onIdle) {
+  constructor(transport, key, init) {
     const headers = new Headers(init.headers);
     headers.set("content-type", "application/json");
     this.#transport = transport;
     this.#init = { ...init, method: "POST", headers };
-    this.#onIdle = onIdle;
+    this.key = key;
     globalThis.addEventListener?.("online", this.#onOnline);
+    transport.multiplexers.add(this);
+    transport.reportState();
+  }
+
+  /** @param {number} entryBytes */
+  hasRoomFor(entryBytes) {
+    return this.#bodyBytes + entryBytes <= this.#transport.maxBodyBytes;
   }
 
   /**
-   * Add a read, and return a function that removes it.
-   * @param {any} read A `StreamRead` or a `PrefixRead`.
+   * Add a read, and return a function that removes it. The multiplexer ends with its last read.
+   * @param {any} read An instance of a subclass of `Entry`.
    */
   add(read) {
     const id = String(this.#nextId++);
     this.#reads.set(id, read);
+    this.#bodyBytes += read.entryBytes;
     // On a slow network, a series of new reads would otherwise abort every request before its response.
     if (!this.#isConnecting) this.#reopenSoon();
     return () => {
-      if (!this.#reads.delete(id) || this.#reads.size > 0) return;
+      this.#reads.delete(id);
+      this.#bodyBytes -= read.entryBytes;
+      if (this.#reads.size > 0) return;
       this.#abort();
       globalThis.removeEventListener?.("online", this.#onOnline);
-      this.#onIdle();
+      this.#transport.multiplexers.delete(this);
+      this.#transport.reportState();
     };
+  }
+
+  /** @param {ConnectionState} state */
+  #setState(state) {
+    if (state === this.state) return;
+    this.state = state;
+    this.#transport.reportState();
   }
 
   #reopenSoon(delayMs = DEBOUNCE_MS) {
@@ -302,7 +457,10 @@ class Multiplexer {
       this.#abort();
       this.#isConnecting = false;
       this.#failures = Date.now() - startedAt < MIN_HEALTHY_MS ? this.#failures + 1 : 0;
-      if (error || this.#failures > 0) transport.failOver(root);
+      if (error || this.#failures > 0) {
+        transport.failOver(root);
+        this.#setState("reconnecting");
+      }
       this.#reopenSoon(Math.min(MIN_BACKOFF_MS * 2 ** this.#failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2));
       // A browser reports a server whose CORS policy forbids the request like one that is unreachable.
       if (!transport.hasMultiplexed && error instanceof TypeError && this.#failures > 2 * transport.roots.length) {
@@ -336,21 +494,17 @@ class Multiplexer {
    * @param {AbortSignal} signal
    */
   async #connect(root, signal) {
-    /** @type {{streams: object[], prefixes: object[]}} */
-    const entries = { streams: [], prefixes: [] };
-    for (const [id, read] of this.#reads) {
-      entries[read instanceof PrefixRead ? "prefixes" : "streams"].push({ id, ...read.toEntry() });
-    }
-    const nextId = this.#nextId;
     this.#isConnecting = true;
-    const init = { ...this.#init, body: JSON.stringify(entries), signal };
-    const response = await this.#transport.send(`${root}?live=sse`, init);
+    const body = this.#createBody();
+    const nextId = this.#nextId;
+    const response = await this.#post(root, body, signal);
     signal.throwIfAborted();
     const { status } = response;
     if (status === 200 && response.headers.get("content-type")?.startsWith("text/event-stream")) {
       this.#transport.hasMultiplexed = true;
       this.#isConnecting = false;
       this.#firstNewId = nextId;
+      this.#setState("connected");
       if (this.#nextId > nextId) this.#reopenSoon();
       return response.body;
     }
@@ -358,17 +512,81 @@ class Multiplexer {
     signal.throwIfAborted();
     const error = new ReadError({ ...problem?.error, status });
     if (status === 408 || status === 429 || (status >= 500 && status !== 501)) throw error;
-    const newReads = [...this.#reads].filter(([id]) => Number(id) >= this.#firstNewId);
+    // The token function may have returned an error page. Only `null` means that no better token will follow.
+    if (status === 401 && error.code !== "logged_out" && this.#transport.usesToken(this.#init.headers)) throw error;
+    if (status !== 401 && error.code !== "bad_request" && this.#isLarge(body)) throw this.#limitBodies(body, error);
+    const newReads = [...this.#reads].filter(
+      ([id, read]) => Number(id) >= this.#firstNewId && !(read instanceof PrefixMember),
+    );
     if ((status === 400 || status === 413) && this.#transport.hasMultiplexed && newReads.length > 0) {
       // One of the new reads is invalid. A plain request shows whether it is a given stream.
-      for (const [, read] of newReads) read.end(read instanceof PrefixRead ? error : undefined);
+      for (const [, read] of newReads) read.end(read instanceof StreamRead ? undefined : error);
       return;
     }
     if (status !== 401) this.#fallBack();
     for (const read of [...this.#reads.values()]) read.end(error);
   }
 
-  /** End the reads of single streams without an error, which makes their callers send plain requests. */
+  /** Return the body of the next request. The reads that do not fit move to other multiplexers. */
+  #createBody() {
+    for (const read of [...this.#reads.values()]) if (read instanceof PrefixRead) read.prepareRequest();
+    const reads = [...this.#reads.values()];
+    this.#bodyBytes = 0;
+    for (const read of reads) this.#bodyBytes += read.measureEntry();
+    for (const read of reads.slice(1).reverse()) {
+      if (this.hasRoomFor(0)) break;
+      read.move();
+    }
+    /** @type {{streams: object[], prefixes: object[]}} */
+    const entries = { streams: [], prefixes: [] };
+    for (const [id, read] of this.#reads) {
+      entries[read instanceof PrefixRead ? "prefixes" : "streams"].push({ id, ...read.toEntry() });
+    }
+    return JSON.stringify(entries);
+  }
+
+  /**
+   * Send a request. A firewall's rejection looks like a network error if it has no CORS headers or resets the
+   * connection. It differs from an outage in that an empty request gets a response, while the large one fails again.
+   * @param {string} root
+   * @param {string} body
+   * @param {AbortSignal} signal
+   */
+  async #post(root, body, signal) {
+    /** @param {string} text */
+    const send = (text) => this.#transport.send(`${root}?live=sse`, { ...this.#init, body: text, signal });
+    /** @param {unknown} error */
+    const mayBeBlocked = (error) => error instanceof TypeError && !signal.aborted && this.#isLarge(body);
+    try {
+      return await send(body);
+    } catch (error) {
+      if (!mayBeBlocked(error)) throw error;
+      const probe = await send("{}");
+      await probe.body?.cancel();
+      if (probe.status >= 500) throw error;
+    }
+    return send(body).catch((error) => {
+      throw mayBeBlocked(error) ? this.#limitBodies(body, error) : error;
+    });
+  }
+
+  /** @param {string} body */
+  #isLarge(body) {
+    return body.length > SMALL_BODY_BYTES + 2 * ENTRY_OVERHEAD && this.#reads.size > 1;
+  }
+
+  /**
+   * Divide the reads among small requests from now on, and return the error to report. This is not the default,
+   * because a browser has only six HTTP/1.1 connections.
+   * @param {string} body
+   * @param {unknown} cause
+   */
+  #limitBodies(body, cause) {
+    this.#transport.maxBodyBytes = SMALL_BODY_BYTES;
+    return new Error(`a request of ${body.length} bytes was blocked; using several smaller requests`, { cause });
+  }
+
+  /** End the reads of `fetch` without an error, which makes their callers send plain requests. */
   #fallBack() {
     this.#transport.fallbackUntil = Date.now() + FALLBACK_MS;
     for (const read of [...this.#reads.values()]) if (read instanceof StreamRead) read.end();
@@ -405,6 +623,7 @@ class Multiplexer {
           const isUnavailable = event === "error" && fields.retrying && fields.status === 503;
           if (!isUnavailable) health.unavailableSince.delete(label);
           else if (!health.unavailableSince.has(label)) health.unavailableSince.set(label, Date.now());
+          this.#setState(health.unavailableSince.size > 0 ? "reconnecting" : "connected");
           if (event === "error" && fields.retrying) this.#transport.onRetry(new ReadError(fields));
           else read.handle(event, fields, payload, streamUrl);
         }
@@ -414,14 +633,56 @@ class Multiplexer {
   }
 }
 
+/** An entry of a multiplexed request. */
+class Entry {
+  /** The size of the entry when it was last measured. */
+  entryBytes = 0;
+  /** @type {(() => void) | undefined} */
+  #leave;
+
+  /** @param {(entryBytes: number) => Multiplexer} getMultiplexer */
+  constructor(getMultiplexer) {
+    this.getMultiplexer = getMultiplexer;
+  }
+
+  /**
+   * Return the JSON object that resumes after the last queued event.
+   * @returns {object}
+   */
+  toEntry() {
+    throw new Error("a subclass must implement toEntry");
+  }
+
+  measureEntry() {
+    this.entryBytes = JSON.stringify(this.toEntry()).length + ENTRY_OVERHEAD;
+    return this.entryBytes;
+  }
+
+  subscribe() {
+    this.#leave ??= this.getMultiplexer(this.measureEntry()).add(this);
+  }
+
+  unsubscribe() {
+    this.#leave?.();
+    this.#leave = undefined;
+  }
+
+  /** Move to a multiplexer whose request is small enough for the entry. */
+  move() {
+    this.#leave?.();
+    this.#leave = undefined;
+    this.subscribe();
+  }
+}
+
 /**
- * An entry of the multiplexed request, with the queue of its consumer.
+ * An entry with the queue of its consumer.
  *
  * A read whose queue is full leaves the request, so that it does not block the others. It rejoins when the
  * queue is empty.
  * @template Item
  */
-class Read {
+class Read extends Entry {
   hasEnded = false;
   /** @type {ReadError | undefined} */
   error;
@@ -430,20 +691,12 @@ class Read {
   /** Makes a pending `next` return. */
   wake = () => {};
   #queuedSize = 0;
-  #getMultiplexer;
-  /** @type {(() => void) | undefined} */
-  #leave;
-
-  /** @param {() => Multiplexer} getMultiplexer */
-  constructor(getMultiplexer) {
-    this.#getMultiplexer = getMultiplexer;
-  }
 
   /** @param {Item} item */
   push(item, dataSize = 0) {
     const size = dataSize + EVENT_OVERHEAD;
     // One large append does not count as a backlog, or each would reopen the request.
-    if (this.#queuedSize > MAX_BUFFERED) this.#unsubscribe();
+    if (this.#queuedSize > MAX_BUFFERED) this.unsubscribe();
     this.queue.push({ item, size });
     this.#queuedSize += size;
     this.wake();
@@ -452,7 +705,7 @@ class Read {
   /** Return the next item, or undefined if the read has ended or `wake` was called. */
   async next() {
     if (this.queue.length === 0 && !this.hasEnded) {
-      this.#leave ??= this.#getMultiplexer().add(this);
+      this.subscribe();
       await new Promise((resolve) => (this.wake = () => resolve(undefined)));
     }
     const head = this.queue.shift();
@@ -464,13 +717,8 @@ class Read {
   end(error) {
     this.hasEnded = true;
     this.error ??= error;
-    this.#unsubscribe();
+    this.unsubscribe();
     this.wake();
-  }
-
-  #unsubscribe() {
-    this.#leave?.();
-    this.#leave = undefined;
   }
 }
 
@@ -489,7 +737,7 @@ class StreamRead extends Read {
   lingerTimer;
 
   /**
-   * @param {() => Multiplexer} getMultiplexer
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
    * @param {string} key Identifies the credentials and the URL.
    * @param {string} url
    * @param {string} [offset]
@@ -506,7 +754,6 @@ class StreamRead extends Read {
     return this.delivered?.streamNextOffset === offset && (!this.hasEnded || this.queue.length > 0);
   }
 
-  /** Return the entry that resumes after the last queued page. */
   toEntry() {
     return { url: this.url, offset: this.offset };
   }
@@ -528,35 +775,165 @@ class StreamRead extends Read {
   }
 }
 
+/** The position in one stream, and the decoder of its pages. */
+class PageDecoder {
+  /** @type {StreamRead["format"]} */
+  format = { contentType: "" };
+  /** @type {TextDecoder | undefined} */
+  #textDecoder;
+
+  /**
+   * @param {string} path
+   * @param {string | undefined} offset
+   * @param {(event: StreamEvent, dataSize?: number) => void} emit
+   */
+  constructor(path, offset, emit) {
+    this.path = path;
+    this.offset = offset;
+    this.emit = emit;
+  }
+
+  /**
+   * Emit the events of a page, and advance the offset.
+   * @param {string} payload
+   * @param {Control} control
+   */
+  decode(payload, { streamNextOffset: offset, streamClosed }) {
+    const { path, format } = this;
+    if (payload) {
+      const isJson = /^application\/json\s*(;|$)/i.test(format.contentType);
+      let data = isJson ? JSON.parse(payload) : decodePayload(payload, format);
+      if (/^text\//i.test(format.contentType) && data instanceof Uint8Array) {
+        this.#textDecoder ??= new TextDecoder("utf-8", { ignoreBOM: true });
+        data = this.#textDecoder.decode(data, { stream: !streamClosed });
+      }
+      this.emit({ type: "data", path, data, offset }, payload.length);
+    }
+    this.offset = offset;
+    if (streamClosed) this.emit({ type: "closed", path });
+  }
+}
+
 /**
- * The read of a prefix. It tracks the streams that the server has reported, in order to resume them.
+ * The read of one stream for `followStream`.
+ * @extends {Read<StreamEvent>}
+ */
+class EventRead extends Read {
+  #decoder;
+
+  /**
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
+   * @param {string} path
+   * @param {string} [offset]
+   */
+  constructor(getMultiplexer, path, offset) {
+    super(getMultiplexer);
+    this.#decoder = new PageDecoder(path, offset, this.push.bind(this));
+  }
+
+  toEntry() {
+    return { url: toEntryUrl(this.#decoder.path), offset: this.#decoder.offset };
+  }
+
+  /** @type {(event: string, fields: any, payload: string) => void} */
+  handle(event, fields, payload) {
+    if (event === "open") this.#decoder.format = fields;
+    if (event === "error") this.end(new ReadError(fields));
+    if (event !== "control") return;
+    this.#decoder.decode(payload, fields);
+    if (fields.streamClosed) this.end();
+  }
+}
+
+/** A stream under a prefix. It has an entry of its own after the response that has discovered it, until it ends. */
+class PrefixMember extends Entry {
+  isFinished = false;
+  /** Whether the current response of the prefix delivers the stream's data. */
+  isReadByPrefix = false;
+  #prefix;
+  #decoder;
+
+  /**
+   * @param {PrefixRead} prefix
+   * @param {string} path
+   * @param {{streamId: string, offset: string}} created
+   */
+  constructor(prefix, path, { streamId, offset }) {
+    super(prefix.getMultiplexer);
+    this.streamId = streamId;
+    this.#prefix = prefix;
+    this.#decoder = new PageDecoder(path, offset, prefix.push.bind(prefix));
+  }
+
+  toEntry() {
+    return { url: toEntryUrl(this.#decoder.path), offset: this.#decoder.offset, streamId: this.streamId };
+  }
+
+  /** @type {(event: string, fields: any, payload: string) => void} */
+  handle(event, fields, payload) {
+    if (event === "open") {
+      this.#decoder.format = fields;
+    } else if (event === "control") {
+      this.#decoder.decode(payload, fields);
+      if (fields.streamClosed) this.#finish();
+    } else if (event === "error") {
+      this.#finish();
+      const isReportedByPrefix = ["not_found", "deleted"].includes(fields.code);
+      if (isReportedByPrefix) return;
+      this.#prefix.push({ type: "error", path: this.#decoder.path, error: new ReadError(fields) });
+    }
+  }
+
+  /** @param {ReadError} [error] The reason why the server has refused the whole request. */
+  end(error) {
+    this.#prefix.end(error);
+  }
+
+  #finish() {
+    this.isFinished = true;
+    this.unsubscribe();
+  }
+}
+
+/**
+ * The read of a prefix. Each response reports all streams again, and the read passes on only the differences.
  * @extends {Read<PrefixEvent>}
  */
 class PrefixRead extends Read {
-  /**
-   * By URL.
-   * @type {Map<string, {streamId: string, offset?: string, format?: StreamRead["format"], decoder?: TextDecoder}>}
-   */
-  #streams = new Map();
+  /** @type {Map<string, PrefixMember>} By path. */
+  #members = new Map();
+  /** @type {Set<string>} The members that the current response has not reported yet. */
+  #unconfirmedPaths = new Set();
+  /** @type {{url: string, include: FollowOptions["include"], offset?: string, lastReportedAt?: number}} */
   #entry;
 
   /**
-   * @param {() => Multiplexer} getMultiplexer
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
    * @param {string} prefix
    * @param {FollowOptions["include"]} include
    * @param {string} [offset]
    */
   constructor(getMultiplexer, prefix, include, offset) {
     super(getMultiplexer);
-    // Without base64, SSE would change the line breaks of text, and break a character that two appends share.
-    const url = `${prefix.split("/").map(encodeURIComponent).join("/")}?data_encoding=base64`;
-    this.#entry = { url, include, offset };
+    this.#entry = { url: toEntryUrl(prefix), include, offset };
   }
 
-  /** Return the entry that resumes after the last queued event. */
   toEntry() {
-    const streams = Array.from(this.#streams, ([url, { streamId, offset }]) => ({ url, streamId, offset }));
-    return streams.length > 0 ? { ...this.#entry, streams } : this.#entry;
+    return this.#entry;
+  }
+
+  /** Give each unfinished stream its own entry, because the next response reads only the new streams. */
+  prepareRequest() {
+    this.#unconfirmedPaths = new Set(this.#members.keys());
+    for (const member of this.#members.values()) {
+      member.isReadByPrefix = false;
+      if (this.#entry.include === "data" && !member.isFinished) member.subscribe();
+    }
+  }
+
+  unsubscribe() {
+    super.unsubscribe();
+    for (const member of this.#members.values()) member.unsubscribe();
   }
 
   /** @type {(event: string, fields: any, payload: string, url?: string) => void} */
@@ -566,37 +943,49 @@ class PrefixRead extends Read {
       if (event === "started") this.#entry.offset = fields.offset; // It fixes the time that "now" refers to.
       if (event !== "listed") return;
       this.#entry.offset = undefined; // From now on, an unknown stream is a new one, and is read from its start.
+      for (const path of this.#unconfirmedPaths) this.#handleDeleted(path);
       return this.push({ type: "listed" });
     }
     const path = decodeURIComponent(url);
-    const stream = this.#streams.get(url);
-    if (event === "created") {
-      const { streamId, offset, contentType, metadata } = fields;
-      if (this.#entry.include !== "changes") this.#streams.set(url, { streamId, offset });
-      this.push({ type: "created", path, contentType, metadata: metadata ?? {} });
-    } else if (event === "deleted") {
-      this.#streams.delete(url);
-      this.push({ type: "deleted", path });
-    } else if (event === "error") {
-      if (stream) stream.offset = undefined;
-      this.push({ type: "error", path, error: new ReadError(fields) });
-    } else if (event === "open" && stream) {
-      stream.format = fields;
-    } else if (event === "control" && stream?.format) {
-      const offset = fields.streamNextOffset;
-      const isJson = /^application\/json\s*(;|$)/i.test(stream.format.contentType);
-      stream.offset = fields.streamClosed ? undefined : offset;
-      if (payload) {
-        let data = isJson ? JSON.parse(payload) : decodePayload(payload, stream.format);
-        if (/^text\//i.test(stream.format.contentType) && data instanceof Uint8Array) {
-          stream.decoder ??= new TextDecoder("utf-8", { ignoreBOM: true });
-          data = stream.decoder.decode(data, { stream: !fields.streamClosed });
-        }
-        this.push({ type: "data", path, data, offset }, payload.length);
-      }
-      if (fields.streamClosed) this.push({ type: "closed", path });
-    }
+    const member = this.#members.get(path);
+    if (event === "created") this.#handleCreated(path, fields);
+    else if (event === "deleted") this.#handleDeleted(path);
+    else if (member?.isReadByPrefix) member.handle(event, fields, payload);
   }
+
+  /** @type {(path: string, fields: any) => void} */
+  #handleCreated(path, fields) {
+    const { include } = this.#entry;
+    if (include !== "changes") this.#entry.lastReportedAt = fields.reportedAt;
+    this.#unconfirmedPaths.delete(path);
+    const known = this.#members.get(path);
+    if (known && known.streamId === fields.streamId) return;
+    if (known) this.#handleDeleted(path);
+    if (include !== "changes") {
+      const member = new PrefixMember(this, path, fields);
+      this.#members.set(path, member);
+      member.isReadByPrefix = !fields.skipped;
+      if (fields.skipped && include === "data") member.subscribe();
+    }
+    this.push({ type: "created", path, contentType: fields.contentType, metadata: fields.metadata ?? {} });
+  }
+
+  /** @param {string} path */
+  #handleDeleted(path) {
+    this.#members.get(path)?.unsubscribe();
+    this.#members.delete(path);
+    this.#unconfirmedPaths.delete(path);
+    this.push({ type: "deleted", path });
+  }
+}
+
+/**
+ * Return the URL of a path or a prefix. Without base64, SSE would change the line breaks of text, and break a
+ * character that two appends share.
+ * @param {string} path
+ */
+function toEntryUrl(path) {
+  return `${path.split("/").map(encodeURIComponent).join("/")}?data_encoding=base64`;
 }
 
 /**
@@ -775,9 +1164,4 @@ async function toInit(request) {
 /** @param {string | URL} url */
 function resolveUrl(url) {
   return new URL(url, globalThis.document?.baseURI ?? globalThis.location?.href).href;
-}
-
-/** @param {Error} error */
-function warnAboutLimit(error) {
-  if (error instanceof ReadError && error.status === 429) console.warn(`A live read is waiting: ${error.message}`);
 }

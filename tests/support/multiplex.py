@@ -61,14 +61,14 @@ class MultiplexedRead(Exchange):
         offset: str = self.events(label, "control")[-1].fields["streamNextOffset"]
         return offset
 
-    def known_streams(self) -> list[dict[str, str]]:
-        """Return the ``streams`` with which to resume the request's only prefix."""
+    def resume_entries(self) -> list[dict[str, str]]:
+        """Return the ``streams`` with which to resume the request's only prefix. Their labels are their URLs."""
         known: dict[str, dict[str, str]] = {}
         for event in self.events():
             url = event.label.partition(" ")[2]
             if event.name == "created":
                 known[url] = {"url": url, "streamId": event.fields["streamId"], "offset": event.fields["offset"]}
-            elif event.name == "deleted":
+            elif event.name == "deleted" or (event.name == "control" and event.fields.get("streamClosed")):
                 known.pop(url, None)
             elif event.name == "control" and url in known:
                 known[url]["offset"] = event.fields["streamNextOffset"]

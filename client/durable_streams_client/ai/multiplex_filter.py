@@ -87,7 +87,9 @@ class MultiplexFilter:
         # The next stream at a path may have another owner, and its ``created`` event need not follow a ``deleted``.
         if event.type == "created" or url not in self._decisions:
             self._decisions[url] = await self._allow(unquote(url))
-        return self._decisions.pop(url) if event.type == "deleted" else self._decisions[url]
+        # No data follows for a skipped stream. There may be thousands, which the proxy need not check periodically.
+        is_skipped = event.type == "created" and json.loads(event.data).get("skipped")
+        return self._decisions.pop(url) if is_skipped or event.type == "deleted" else self._decisions[url]
 
 
 def decode_request(body: bytes) -> Entries:

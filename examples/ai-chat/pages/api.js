@@ -8,7 +8,8 @@ async function request(path, options) {
   if (response.status === 401 && !isDeletingAccount) location.replace("/?login")
   if (!response.ok) {
     const { detail } = await response.json().catch(() => ({}))
-    throw new Error(typeof detail === "string" ? detail : `The backend responded with status ${response.status}.`)
+    const message = typeof detail === "string" ? detail : `The backend responded with status ${response.status}.`
+    throw Object.assign(new Error(message), { status: response.status })
   }
   return response.status === 204 ? null : response.json()
 }

@@ -5,12 +5,21 @@ import { get, pageUrl, post } from "./api.js"
 const FINAL_STATUSES = { finish: "finished", abort: "stopped", error: "failed" }
 const PREVIEW_LENGTH = 90
 
+async function fetchToken() {
+  try {
+    return (await get("/session")).token
+  } catch (error) {
+    if (error.status === 401) return null // The user is logged out. Any other failure is retried.
+    throw error
+  }
+}
+
 async function followRuns({ url, prefix }, onChange, signal) {
   const origins = url.split(",")
   const { connect } = await import(`${origins[0]}/durable-streams.js`)
   const { follow } = connect({
     url: origins.map((origin) => `${origin}/v1/stream/`),
-    token: async () => (await get("/session")).token, // This is called again when the token expires or is revoked.
+    token: fetchToken, // This is called again when the token expires or is revoked.
   })
   const runs = new Map()
   for await (const { type, path, data } of follow(prefix, { signal })) {

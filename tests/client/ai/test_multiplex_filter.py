@@ -85,7 +85,7 @@ async def test_responds_with_events_if_all_streams_are_denied() -> None:
 async def test_hides_denied_streams_under_prefix_and_withholds_data_without_offset() -> None:
     def life_cycle(url: bytes) -> list[bytes]:
         types = (b"created", b"open", b"data", b"control", b"error", b"deleted")
-        return [b"event: %b\ndata:id:p mine/a\nid:p %b\n\n" % (event_type, url) for event_type in types]
+        return [b'event: %b\ndata:{"x":"id:p mine/a"}\nid:p %b\n\n' % (event_type, url) for event_type in types]
 
     allowed, listed = life_cycle(b"mine/a"), b"event: listed\ndata:{}\nid:p\n\n"
     async with browser_with_response(*life_cycle(b"mine/%73ecret"), *allowed, listed, *allowed[:3]) as browser:
@@ -136,6 +136,16 @@ async def test_checks_a_recreated_stream_again_even_without_a_deleted_event() ->
 
     streams, created = MultiplexFilter(allow_first_owner), b"event: created\ndata:{}\nid:p runs/1\n\n"
     assert [await streams.allows_event(created) for _ in range(2)] == [True, False]
+
+
+async def test_does_not_keep_checking_a_skipped_stream() -> None:
+    async def allow_all(_path: str) -> bool:
+        return True
+
+    streams = MultiplexFilter(allow_all)
+    assert await streams.allows_event(b'event: created\ndata:{"skipped":true}\nid:p runs/1\n\n')
+    assert await streams.allows_event(b'event: created\ndata:{"skipped":false}\nid:p runs/2\n\n')
+    assert streams.list_allowed_paths() == ["runs/2"]
 
 
 async def test_forwards_a_long_url_without_an_id() -> None:

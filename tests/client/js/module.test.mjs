@@ -2,7 +2,9 @@
 import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
 import { afterEach, beforeEach, mock, test } from "node:test";
+import { syncChat } from "./ai-sdk.js";
 import { connect } from "./durable-streams.js";
+import { chatConnection } from "./tanstack.js";
 
 const A = "http://a/v1/stream/";
 const B = "http://b/v1/stream/";
@@ -65,9 +67,8 @@ class Exchange {
   /** Send an event of the entry with this URL. `subject` may also be a prefix, a space and a stream. */
   send(subject, event, data = {}) {
     const [url, ...stream] = subject.split(" ");
-    const isSubject = (entry) => entry.url === url;
-    const isPrefix = (entry) => entry.url === `${url}?data_encoding=base64`;
-    const { id } = this.entries.streams.find(isSubject) ?? this.entries.prefixes.find(isPrefix);
+    const isSubject = (entry) => entry.url === url || entry.url === `${url}?data_encoding=base64`;
+    const { id } = [...this.entries.streams, ...this.entries.prefixes].find(isSubject);
     const text = typeof data === "string" ? data : JSON.stringify(data);
     return this.write(`event: ${event}\ndata:${text.replaceAll("\n", "\ndata:")}\nid:${[id, ...stream].join(" ")}\n\n`);
   }
@@ -89,26 +90,31 @@ class Exchange {
   }
 }
 
+const fetch = (url, init) => requests[requests.push(new Exchange(url, init)) - 1].response;
+
+/** Return the list to which the events of an iterator, and its error, are added. */
+function collectFrom(iterator) {
+  const events = [];
+  (async () => {
+    for await (const event of iterator) events.push(event);
+  })().catch((error) => events.push(error));
+  return events;
+}
+
 function open(options = {}) {
-  const fetch = (url, init) => requests[requests.push(new Exchange(url, init)) - 1].response;
-  const connection = connect({ url: A, fetch, ...options });
+  const states = [];
+  const onStateChange = (state) => states.push(state);
+  const connection = connect({ url: A, fetch, onRetry: () => {}, onStateChange, ...options });
   return {
     ...connection,
+    states,
     read(url, init) {
       const response = connection.fetch(new URL(A + url), { signal: stop.signal, ...init });
       response.catch(() => {}); // The reads that are still pending are aborted after the test.
       return response;
     },
-    /** Follow a prefix, and return the list to which its events are added. */
-    collect(prefix, followOptions) {
-      const events = [];
-      (async () => {
-        for await (const event of connection.follow(prefix, { signal: stop.signal, ...followOptions })) {
-          events.push(event);
-        }
-      })().catch((error) => events.push(error));
-      return events;
-    },
+    collect: (prefix, extra) => collectFrom(connection.follow(prefix, { signal: stop.signal, ...extra })),
+    collectStream: (path, offset) => collectFrom(connection.followStream(path, { signal: stop.signal, offset })),
   };
 }
 
@@ -277,11 +283,11 @@ test("live=true means long-poll for a Yjs document and SSE for its awareness", a
   assert.deepEqual(offsets(await nextRequest()), expected);
 });
 
-test("concurrent 401 responses renew the token once, and a second 401 is final", async () => {
+test("concurrent 401 responses renew the token once, and a second 401 is final only for a plain request", async () => {
   let tokens = 0;
   const { read, fetch, collect } = open({ token: async () => `t${++tokens}` });
   const events = collect("p/");
-  const live = read("a?live=sse");
+  read("a?live=sse");
   await nextRequest();
   const write = fetch(new Request(`${A}a`, { method: "POST", body: "x" }));
   await nextRequest();
@@ -289,15 +295,136 @@ test("concurrent 401 responses renew the token once, and a second 401 is final",
   await requests[1].respond(401);
   assert.deepEqual(requests.slice(2).map((request) => request.authorization), ["Bearer t2", "Bearer t2"]);
   assert.equal(new TextDecoder().decode(requests[3].init.body), "x");
-  await requests[3].respond(204);
+  await requests[3].respond(401);
   await requests[2].respond(401);
-  assert.deepEqual([(await write).status, (await live).status, events[0].status], [204, 401, 401]);
+  assert.equal((await write).status, 401);
+  assert.equal((await nextRequest()).authorization, "Bearer t3");
+  assert.deepEqual(events, []);
 });
 
-test("a failing token callback is retried", async () => {
-  const token = mock.fn(() => "t", () => assert.fail("offline"), { times: 1 });
-  open({ token }).read("a?live=sse");
-  assert.equal((await nextRequest()).authorization, "Bearer t");
+const BAD_TOKENS = {
+  "an HTML page": () => "<html>\r\n<body>502 Bad Gateway</body>\r\n</html>",
+  "an empty string": () => "",
+  undefined: () => undefined,
+  "an object": () => ({ token: "t" }),
+  "an invalid header value": () => "t\u20ac",
+  "an oversized value": () => "t".repeat(100_000),
+  "a network error": () => Promise.reject(new TypeError("fetch failed")),
+  "a call that hangs": () => new Promise(() => {}),
+};
+for (const [name, badToken] of Object.entries(BAD_TOKENS)) {
+  test(`reports and recovers from ${name} instead of a token`, async () => {
+    const onRetry = mock.fn();
+    const { read, states } = open({ token: mock.fn(() => "t\n", badToken, { times: 4 }), onRetry });
+    read("a?live=sse");
+    const request = await nextRequest();
+    assert.equal(request.authorization, "Bearer t");
+    await request.start("a");
+    assert.equal(onRetry.mock.callCount(), 4);
+    assert.deepEqual(states, ["connecting", "reconnecting", "connected"]);
+  });
+}
+
+test("uses a token that arrives after the timeout", async () => {
+  open({ token: () => new Promise((resolve) => setTimeout(resolve, 12_000, "slow")) }).collect("p/");
+  assert.equal((await nextRequest()).authorization, "Bearer slow");
+});
+
+test("a null token ends all reads, and a later login works", async () => {
+  let token = "t";
+  const { read, collect, states } = open({ token: () => token });
+  const events = collect("p/");
+  const live = read("a?live=sse");
+  const request = await nextRequest();
+  token = null;
+  await request.respond(401);
+  assert.deepEqual([events[0].code, (await live).status, (await read("a")).status], ["logged_out", 401, 401]);
+  token = "new";
+  collect("p/");
+  assert.equal((await nextRequest()).authorization, "Bearer new");
+  assert.deepEqual(states, ["connecting", "logged-out", "connecting"]);
+});
+
+test("the state shows an unavailable stream, but not the routine end of a response", async () => {
+  const { collectStream, states } = open();
+  collectStream("a");
+  let request = await nextRequest();
+  await request.start("a");
+  await advance(2000);
+  request.body.close();
+  request.body = undefined;
+  request = await nextRequest();
+  await request.start("a");
+  assert.deepEqual(states, ["connecting", "connected"]);
+  await request.send("a", "error", { status: 503, retrying: true });
+  await request.start("a");
+  await request.sendPage("a", "", "0", { streamClosed: true });
+  assert.deepEqual(states.slice(2), ["reconnecting", "connected", "idle"]);
+});
+
+test("followStream resumes, ends with its stream, and throws an error", async () => {
+  const { collectStream } = open();
+  const events = collectStream("a", "now");
+  const missing = collectStream("missing");
+  let request = await nextRequest();
+  await request.send("missing", "error", { status: 404, retrying: false });
+  await request.start("a");
+  await request.sendPage("a", "[1]", "1");
+  await request.cut();
+  request = await nextRequest();
+  assert.deepEqual(offsets(request), ["a?data_encoding=base64@1"]);
+  await request.sendPage("a", "", "1", { streamClosed: true });
+  assert.deepEqual(events, [{ type: "data", path: "a", data: [1], offset: "1" }, { type: "closed", path: "a" }]);
+  assert.equal(missing[0].status, 404);
+});
+
+const FIREWALLS = {
+  "status 403": (request) => request.respond(403),
+  "status 413": (request) => request.respond(413),
+  "a reset": (request) => request.cut(),
+};
+for (const [name, block] of Object.entries(FIREWALLS)) {
+  test(`divides its reads among small requests if a large one gets ${name}`, async () => {
+    const { read, collect } = open();
+    const events = collect("p/");
+    const paths = Array.from({ length: 40 }, (_, number) => `p/${"x".repeat(200)}${number}`);
+    const first = await nextRequest();
+    for (const path of paths) await first.send(`p/ ${path}`, "created", { streamId: "1", offset: "0" });
+    for (const path of paths) read(`other/${path}?live=sse`);
+    for (let index = 1; index < 10; index++) {
+      await advance(200);
+      const request = requests[index];
+      if (request?.init.body === "{}") await request.respond(400);
+      else if (request?.init.body.length > 8192) await block(request);
+      else await request?.write(": keep-alive\n\n");
+    }
+    const active = requests.filter((request) => !request.init.signal.aborted && request.init.body !== "{}");
+    assert.ok(active.every((request) => request.init.body.length <= 8192));
+    assert.equal(active.length, 3);
+    const urls = active.flatMap(offsets);
+    assert.deepEqual([urls.length, new Set(urls).size, events.length], [80, 80, 40]);
+  });
+}
+
+test("keeps one large request after an outage", async () => {
+  const { read } = open();
+  for (let number = 0; number < 50; number++) read(`${"x".repeat(200)}${number}?live=sse`);
+  await (await nextRequest()).cut();
+  await requests[1].cut();
+  assert.equal(offsets(await nextRequest()).length, 50);
+});
+
+test("the chat adapters report and repeat a request that gets no response", async () => {
+  const onRetry = mock.fn();
+  chatConnection({ api: "/history", url: A, fetch, onRetry }).subscribe(stop.signal).next();
+  const chat = Object.create({ id: "1", status: "streaming", messages: [] });
+  const endSync = syncChat(chat, { fetch, onRetry });
+  await advance(61_500);
+  endSync();
+  const urls = requests.map((request) => request.url);
+  assert.equal(urls.filter((url) => url === "/history").length, 2);
+  assert.equal(urls.filter((url) => url.includes("/changes")).length, 2);
+  assert.equal(onRetry.mock.callCount(), 3);
 });
 
 test("a read fails over to the next URL, but a write is never resent", async () => {
@@ -393,7 +520,7 @@ test("a prefix resumes with the state of each stream", async () => {
   let request = await nextRequest();
   await request.send(prefix, "started", { offset: "now:1" });
   for (const name of ["open", "closed", "deleted", "denied", "unread"]) {
-    await request.send(`${prefix} ${prefix}${name}`, "created", { ...JSON_FORMAT, streamId: name, offset: "0" });
+    await request.send(`${prefix} ${prefix}${name}`, "created", { streamId: name, offset: "0", reportedAt: 7 });
     if (name !== "unread") await request.send(`${prefix} ${prefix}${name}`, "open", JSON_FORMAT);
   }
   await request.sendPage(`${prefix} ${prefix}open`, "[1,2]", "2");
@@ -403,15 +530,40 @@ test("a prefix resumes with the state of each stream", async () => {
   await request.cut();
 
   request = await nextRequest();
-  const [{ offset, streams }] = request.entries.prefixes;
-  assert.equal(offset, "now:1");
-  const states = streams.map((stream) => `${stream.streamId}@${stream.offset}`);
-  assert.deepEqual(states, ["open@2", "closed@undefined", "denied@undefined", "unread@0"]);
+  const [{ offset, lastReportedAt }] = request.entries.prefixes;
+  assert.deepEqual([offset, lastReportedAt], ["now:1", 7]);
+  const states = request.entries.streams.map((stream) => `${stream.streamId}@${stream.offset}`);
+  assert.deepEqual(states, ["open@2", "unread@0"]);
+  for (const name of ["open", "closed", "denied", "unread"]) {
+    await request.send(`${prefix} ${prefix}${name}`, "created", { streamId: name, skipped: true });
+  }
   await request.send(prefix, "listed");
   await request.cut();
   assert.equal((await nextRequest()).entries.prefixes[0].offset, undefined);
   assert.deepEqual(events[5], { type: "data", path: "p é/open", data: [1, 2], offset: "2" });
   assert.deepEqual(events.slice(6).map((event) => event.type), ["closed", "deleted", "error", "listed"]);
+});
+
+test("a resumed prefix reports only the differences, whichever streams the server skips", async () => {
+  const events = open().collect("p/");
+  let request = await nextRequest();
+  const create = (name, fields) => request.send(`p/ p/${name}`, "created", { streamId: name, offset: "-1", ...fields });
+  for (const name of ["kept", "deleted", "replaced"]) await create(name);
+  await request.cut();
+  request = await nextRequest();
+  await create("kept");
+  for (const subject of ["p/ p/kept", "p/kept"]) {
+    await request.start(subject);
+    await request.sendPage(subject, "[1]", "1");
+  }
+  await request.send("p/deleted", "error", { status: 404, code: "not_found", retrying: false });
+  await create("replaced", { streamId: "successor", skipped: true });
+  await request.send("p/", "listed");
+  const summary = events.slice(3).map(({ type, path }) => `${type} ${path}`);
+  const replacement = ["deleted p/replaced", "created p/replaced"];
+  assert.deepEqual(summary, ["data p/kept", ...replacement, "deleted p/deleted", "listed undefined"]);
+  const { streams } = (await nextRequest()).entries;
+  assert.deepEqual(streams.map((stream) => `${stream.streamId}@${stream.offset}`), ["kept@1", "successor@-1"]);
 });
 
 test("a prefix that reports only changes remembers no streams", async () => {

@@ -1,90 +1,211 @@
-"""The multiplexed read of one prefix: its request body, and the decoding of its events."""
+"""The multiplexed reads that follow one prefix (docs/reference/multiplexed-reads.md)."""
 
+import asyncio
 import base64
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Any
 from urllib.parse import quote, unquote
 
 from durable_streams_client import types
 from durable_streams_client._internal.encoding import dump_json
+from durable_streams_client.transport.base import EmitEvent
 from durable_streams_client.transport.http import codec
 from durable_streams_client.transport.http.sse import Event
 
 log = logging.getLogger(__name__)
 
+MAX_ENTRY_BYTES = 8000
+"""The maximum size of the entries of one request. Some firewalls reject bodies above 8 KiB."""
+RESUME_DELAY_S = 0.5
+"""The delay before resuming for an unknown stream that the server has skipped. Others may follow meanwhile."""
 
-def encode_request(prefix: str, offset: types.Offset, known: Mapping[str, types.KnownStream]) -> bytes:
-    """Return the request body. It asks for base64, because SSE would change the line breaks of text."""
-    streams = [
-        {"url": quote(path), "streamId": stream.stream_id} | ({"offset": stream.offset} if stream.offset else {})
-        for path, stream in known.items()
-    ]
-    url = f"{quote(prefix)}?data_encoding=base64"
-    return dump_json({"prefixes": [{"id": "p", "url": url, "offset": offset, "streams": streams}]})
+_PREFIX_ID = "p"
+_QUERY = "?data_encoding=base64"
+"""Without base64, SSE would change the line breaks of text."""
+
+_Entry = dict[str, Any]
 
 
-class PrefixDecoder:
-    """The decoder of one response. The caller must record each event in ``known`` before it decodes the next one."""
+@dataclass(slots=True)
+class _StreamRead:
+    """The state for decoding the events of one stream."""
 
-    def __init__(self, known: Mapping[str, types.KnownStream]) -> None:
-        self._known = known
-        self._formats: dict[str, tuple[str, bool]] = {}
-        """The content type of each stream, and whether its data is base64-encoded."""
-        self._data = b""
-        self._has_warned = False
+    path: str
+    stream: types.KnownStream
+    content_type: str = ""
+    is_base64: bool = False
+    data: bytes = b""
+    """The last data event, until its control event arrives."""
 
-    def decode(self, event: Event) -> types.PrefixEvent | None:
-        """Return the SDK's event, or None if there is none. Raises DurableStreamError if the prefix has failed."""
-        path = unquote(event.id.partition(" ")[2])
-        match event.type:
-            case "created":
-                fields = json.loads(event.data)
-                metadata = json.dumps(fields["metadata"], separators=(",", ":"))
-                return types.StreamCreated(path, fields["streamId"], fields["contentType"], metadata, fields["offset"])
-            case "open":
-                fields = json.loads(event.data)
-                self._formats[path] = fields["contentType"], fields.get("encoding") == "base64"
-            case "data":
-                self._data = event.data
-            case "control":
-                return types.StreamData(path, self._take_page(path, json.loads(event.data)))
-            case "deleted":
-                self._formats.pop(path, None)
-                return types.StreamDeleted(path)
-            case "listed":
-                return types.PrefixListed()
-            case "error":
-                return self._decode_error(path, event.data)
-            case _:  # A comment, or an event of a later version.
-                pass
-        return None
-
-    def _decode_error(self, path: str, data: bytes) -> types.StreamFailed | None:
-        fields = json.loads(data)
-        error = codec.decode_error(codec.Response(fields["status"], {}, b'{"error":%b}' % data), "GET", path, [])
-        if not fields["retrying"]:
-            if not path:
-                raise error
-            return types.StreamFailed(path, error)
-        if fields["status"] == 429 and not self._has_warned:
-            self._has_warned = True
-            log.warning("a server limit delays reads under a prefix", extra={"fields": {"error": str(error)}})
-        return None
-
-    def _take_page(self, path: str, control: Mapping[str, str]) -> types.Page:
-        stream, (content_type, is_base64) = self._known[path], self._formats[path]
-        data, self._data = base64.b64decode(self._data) if is_base64 else self._data, b""
-        body = codec.strip_array(data) if types.is_json(content_type) else data
+    def take_page(self, control: Mapping[str, str]) -> types.Page:
+        data = base64.b64decode(self.data) if self.is_base64 else self.data
+        self.data = b""
+        body = codec.strip_array(data) if types.is_json(self.content_type) else data
         up_to_date = bool(control.get("upToDate"))
-        assert stream.offset is not None
+        assert self.stream.offset is not None
         return types.Page(
             (body,) if body else (),
-            stream.offset,
+            self.stream.offset,
             control["streamNextOffset"],
             up_to_date,
             bool(control.get("streamClosed")),
-            content_type,
+            self.content_type,
             0 if up_to_date else None,
-            stream.stream_id,
+            self.stream.stream_id,
         )
+
+
+class PrefixRead:
+    """One attempt to follow a prefix.
+
+    The requests name the prefix and its unfinished streams. The server reports every stream again, and the attempt
+    emits only the differences from ``known``.
+    """
+
+    def __init__(
+        self,
+        known: Mapping[str, types.KnownStream],
+        emit: EmitEvent,
+        send: Callable[[bytes], AsyncGenerator[Event, None]],
+    ) -> None:
+        """Create the attempt. ``emit`` must record each event in ``known``, and ``send`` sends one request body."""
+        self._known = known
+        self._emit = emit
+        self._send = send
+        self._unconfirmed_paths = set(known)
+        """The known streams that this attempt has not reported yet."""
+        self._reads: dict[str, _StreamRead] = {}
+        """The reads that have not ended, by label."""
+        self._lock = asyncio.Lock()
+        """Held while an event is handled, so that no data follows a deletion from another response."""
+        self._has_unread_stream = asyncio.Event()
+        self._has_warned = False
+
+    async def run(self, prefix: str, offset: types.Offset) -> None:
+        """Emit events until the caller must resume. Raises DurableStreamError if a request or the prefix fails."""
+        batches = _split(self._create_entries(prefix, offset))
+        tasks = [asyncio.create_task(self._request(batch)) for batch in batches]
+        tasks.append(asyncio.create_task(self._wait_for_unread_stream()))
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        for task in done:
+            task.result()
+
+    def _create_entries(self, prefix: str, offset: types.Offset) -> list[_Entry]:
+        reported_at_ms = max((stream.reported_at_ms for stream in self._known.values()), default=0)
+        entries = [
+            {"id": _PREFIX_ID, "url": quote(prefix) + _QUERY, "offset": offset, "lastReportedAt": reported_at_ms}
+        ]
+        for path, stream in self._known.items():
+            if stream.offset is not None:
+                label = str(len(entries))
+                self._reads[label] = _StreamRead(path, stream)
+                url = quote(path) + _QUERY
+                entries.append({"id": label, "url": url, "offset": stream.offset, "streamId": stream.stream_id})
+        return entries
+
+    async def _wait_for_unread_stream(self) -> None:
+        await self._has_unread_stream.wait()
+        await asyncio.sleep(RESUME_DELAY_S)
+
+    async def _request(self, entries: list[_Entry]) -> None:
+        """Handle the events of one request, and return if its entries must be resumed."""
+        prefixes = [entry for entry in entries if entry["id"] == _PREFIX_ID]
+        streams = [entry for entry in entries if entry["id"] != _PREFIX_ID]
+        async with aclosing(self._send(dump_json({"prefixes": prefixes, "streams": streams}))) as events:
+            async for event in events:
+                async with self._lock:
+                    await self._handle(event)
+        if not prefixes and not any(entry["id"] in self._reads for entry in streams):
+            await asyncio.Event().wait()  # The other requests continue.
+
+    async def _handle(self, event: Event) -> None:
+        path = unquote(event.id.partition(" ")[2])
+        match event.type:
+            case "created":
+                await self._handle_created(event.id, path, json.loads(event.data))
+            case "deleted":
+                self._reads.pop(event.id, None)
+                await self._emit(types.StreamDeleted(path))
+            case "listed":
+                while self._unconfirmed_paths:
+                    await self._emit(types.StreamDeleted(self._unconfirmed_paths.pop()))
+                await self._emit(types.PrefixListed())
+            case "error":
+                await self._handle_error(event)
+            case _:
+                await self._handle_read_event(event)
+
+    async def _handle_created(self, label: str, path: str, fields: Mapping[str, Any]) -> None:
+        self._unconfirmed_paths.discard(path)
+        if path in self._known and self._known[path].stream_id != fields["streamId"]:
+            await self._emit(types.StreamDeleted(path))
+        if path not in self._known:
+            metadata = json.dumps(fields["metadata"], separators=(",", ":"))
+            created = types.StreamCreated(path, fields["streamId"], fields["contentType"], metadata, fields["offset"])
+            await self._emit(created)
+            if fields["skipped"]:
+                self._has_unread_stream.set()
+            else:
+                self._reads[label] = _StreamRead(path, self._known[path])
+        self._known[path].reported_at_ms = fields["reportedAt"]
+
+    def _find_read(self, label: str) -> _StreamRead | None:
+        """Return the read with a label, unless its stream has been reported as deleted."""
+        read = self._reads.get(label)
+        return read if read is not None and self._known.get(read.path) is read.stream else None
+
+    async def _handle_read_event(self, event: Event) -> None:
+        read = self._find_read(event.id)
+        if read is None:
+            return
+        if event.type == "open":
+            fields = json.loads(event.data)
+            read.content_type = fields["contentType"]
+            read.is_base64 = fields.get("encoding") == "base64"
+        elif event.type == "data":
+            read.data = event.data
+        elif event.type == "control":
+            page = read.take_page(json.loads(event.data))
+            await self._emit(types.StreamData(read.path, page))
+            if page.closed:
+                del self._reads[event.id]
+
+    async def _handle_error(self, event: Event) -> None:
+        fields = json.loads(event.data)
+        read = self._find_read(event.id)
+        response = codec.Response(fields["status"], {}, b'{"error":%b}' % event.data)
+        error = codec.decode_error(response, "GET", read.path if read else "", [])
+        if fields["retrying"]:
+            if fields["status"] == 429 and not self._has_warned:
+                self._has_warned = True
+                log.warning("a server limit delays reads under a prefix", extra={"fields": {"error": str(error)}})
+            return
+        if event.id == _PREFIX_ID:
+            raise error
+        self._reads.pop(event.id, None)
+        is_reported_by_prefix = fields["code"] in ("not_found", "deleted")
+        if read is not None and not is_reported_by_prefix:
+            await self._emit(types.StreamFailed(read.path, error))
+
+
+def _split(entries: list[_Entry]) -> list[list[_Entry]]:
+    """Divide entries into batches of at most ``MAX_ENTRY_BYTES``."""
+    batches: list[list[_Entry]] = []
+    free_bytes = 0
+    for entry in entries:
+        size = len(dump_json(entry)) + len(",")
+        if size > free_bytes:
+            batches.append([])
+            free_bytes = MAX_ENTRY_BYTES
+        batches[-1].append(entry)
+        free_bytes -= size
+    return batches

@@ -21,7 +21,7 @@ from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
-from durable_streams_client.transport.http.prefix import PrefixDecoder, encode_request
+from durable_streams_client.transport.http.prefix import PrefixRead
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.retry_loop import retry_request
 from durable_streams_client.transport.tls import Tls
@@ -312,14 +312,10 @@ class HttpTransport:
     async def watch_prefix(
         self, prefix: str, offset: Offset, known: Mapping[str, KnownStream], emit: EmitEvent
     ) -> None:
-        """Send a multiplexed read."""
+        """Send multiplexed reads."""
         self._check_open()
-        headers = [*self._common_headers(), (b"content-type", b"application/json")]
-        params, body = {**self._params, "live": "sse"}, encode_request(prefix, offset, known)
-        url = f"{self._base}/"
-        request = self._live_client.build_request("POST", url, params=params, headers=headers, content=body)
         try:
-            await self._start_request(self._read_prefix_events(request, PrefixDecoder(known), emit))
+            await self._start_request(PrefixRead(known, emit, self._read_multiplexed).run(prefix, offset))
         except asyncio.CancelledError:
             if not self._closed:
                 raise
@@ -327,7 +323,12 @@ class HttpTransport:
         except httpx.RequestError as error:
             raise errors.UnavailableError(f"no response from {self._base}: {self._describe(error)}") from None
 
-    async def _read_prefix_events(self, request: httpx.Request, decoder: PrefixDecoder, emit: EmitEvent) -> None:
+    async def _read_multiplexed(self, body: bytes) -> AsyncGenerator[sse.Event, None]:
+        headers = [*self._common_headers(), (b"content-type", b"application/json")]
+        params = {**self._params, "live": "sse"}
+        request = self._live_client.build_request(
+            "POST", f"{self._base}/", params=params, headers=headers, content=body
+        )
         async with contextlib.aclosing(await self._live_client.send(request, stream=True)) as response:
             self._check_deployment(response)
             if not response.headers.get("content-type", "").startswith("text/event-stream"):
@@ -335,8 +336,7 @@ class HttpTransport:
                 raise decode_error(result, "POST", request.url.raw_path.decode(), [])
             async for events in sse.split_events(response.aiter_bytes()):
                 for event in events:
-                    if (decoded := decoder.decode(sse.parse_event(event))) is not None:
-                        await emit(decoded)
+                    yield sse.parse_event(event)
 
     # -------------------------------------------------------------------------------------------------------- requests
 

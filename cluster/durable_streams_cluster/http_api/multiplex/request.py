@@ -15,7 +15,7 @@ from durable_streams_cluster.http_api import paths
 
 MAX_BODY_BYTES = 4 * MIB
 MAX_STREAMS = MAX_PREFIX_STREAMS
-"""Maximum number of streams that a request names, including those under its prefixes."""
+"""Maximum number of streams that a request names."""
 MAX_PREFIXES = 100
 MAX_URL_CHARS = 4096
 MAX_FIELD_CHARS = 128
@@ -29,12 +29,14 @@ _START_PARAMETERS = ("offset", "tail", "since")
 _PARENT = "../"
 
 
-class StreamEntry(msgspec.Struct, forbid_unknown_fields=True):
-    """A stream that the client names."""
+class StreamEntry(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
+    """A stream that the client names, or that a prefix has discovered."""
 
     url: str
     offset: str | None = None
     id: str = ""
+    stream_id: str = ""
+    """The ID that the stream must have, or an empty string for any stream at the path."""
 
     def resolve(self, offset: str | None) -> tuple[bytes, bytes]:
         """Return the absolute path and the query of an SSE read from ``offset``, or from the URL's start if None."""
@@ -48,19 +50,6 @@ class StreamEntry(msgspec.Struct, forbid_unknown_fields=True):
         return root + path.removeprefix(_PARENT).encode(), urlencode([*parameters, ("live", "sse")]).encode()
 
 
-class KnownStream(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
-    """A stream that an earlier response has reported under a prefix. Without ``offset``, it needs no further read."""
-
-    url: str
-    stream_id: str
-    offset: str | None = None
-
-    @property
-    def path(self) -> str:
-        """The decoded stream path."""
-        return unquote(self.url)
-
-
 class Include(Enum):
     """The kinds of events that a prefix reports."""
 
@@ -69,7 +58,7 @@ class Include(Enum):
     CHANGES = "changes"
 
 
-class PrefixEntry(msgspec.Struct, forbid_unknown_fields=True):
+class PrefixEntry(msgspec.Struct, forbid_unknown_fields=True, rename="camel"):
     """A prefix that the client follows."""
 
     url: str
@@ -77,16 +66,17 @@ class PrefixEntry(msgspec.Struct, forbid_unknown_fields=True):
     include: Include = Include.DATA
     offset: str = "-1"
     """``-1``, ``now``, or ``now:TIME`` with the Unix time in milliseconds at which the client first sent ``now``."""
-    streams: list[KnownStream] = []
+    last_reported_at: int = 0
+    """The Unix time in milliseconds up to which the client knows the streams. The prefix does not read those again."""
 
     @property
     def prefix(self) -> str:
         """The decoded prefix."""
         return unquote(self.url.partition("?")[0])
 
-    def stream_entry(self, path: str, offset: str) -> StreamEntry:
+    def stream_entry(self, path: str, stream_id: str, offset: str) -> StreamEntry:
         """Return the entry of a stream under this prefix. It inherits the prefix's query."""
-        return StreamEntry(f"{quote(path)}?{self.url.partition('?')[2]}", offset, self.label(path))
+        return StreamEntry(f"{quote(path)}?{self.url.partition('?')[2]}", offset, self.label(path), stream_id)
 
     def label(self, path: str) -> str:
         """Return the label of a stream under this prefix."""
@@ -98,19 +88,6 @@ class MultiplexRequest(msgspec.Struct, forbid_unknown_fields=True):
 
     streams: list[StreamEntry] = []
     prefixes: list[PrefixEntry] = []
-
-    @property
-    def urls(self) -> list[str]:
-        """The URLs of the streams that the request names, including those under its prefixes."""
-        return [stream.url for stream in self.streams] + [each.url for entry in self.prefixes for each in entry.streams]
-
-
-def estimate_resume_bytes(url: str) -> int:
-    """Return the part of ``MAX_BODY_BYTES`` that a stream takes in a later request.
-
-    It is at least ``1 / MAX_STREAMS`` of the whole, so that this one figure reflects both limits of a request.
-    """
-    return max(len(url) + 2 * MAX_FIELD_CHARS, MAX_BODY_BYTES // MAX_STREAMS)
 
 
 def decode(body: bytes, limits: Limits) -> MultiplexRequest:
@@ -126,8 +103,8 @@ def decode(body: bytes, limits: Limits) -> MultiplexRequest:
         raise BadRequest("body", 'must name a stream or a prefix, as in {"streams": [{"url": "chats/1"}]}')
     if len(request.prefixes) > MAX_PREFIXES:
         raise BadRequest("prefixes", f"has more than {MAX_PREFIXES} entries", TOO_LARGE)
-    if len(request.urls) > MAX_STREAMS:
-        raise BadRequest("streams", f"has more than {MAX_STREAMS} entries, including those of prefixes", TOO_LARGE)
+    if len(request.streams) > MAX_STREAMS:
+        raise BadRequest("streams", f"has more than {MAX_STREAMS} entries", TOO_LARGE)
     for entry in entries:
         _check_texts(url=entry.url, offset=entry.offset)
         _check_texts(len(entry.url), id=entry.id)
@@ -137,27 +114,19 @@ def decode(body: bytes, limits: Limits) -> MultiplexRequest:
     repeated_id, count = Counter(entry.id for entry in entries).most_common(1)[0]
     if count > 1:
         raise BadRequest("id", f"{repeated_id[:200]!r} is used {count} times; give each entry its own id")
+    for stream in request.streams:
+        _check_texts(streamId=stream.stream_id)
     for prefix in request.prefixes:
         _check_prefix(prefix, limits)
     return request
 
 
 def _check_prefix(entry: PrefixEntry, limits: Limits) -> None:
-    prefix = validation.validate_prefix(entry.prefix, "url", limits.max_path_bytes)
+    validation.validate_prefix(entry.prefix, "url", limits.max_path_bytes)
     if entry.url.partition("?")[2] not in ("", "data_encoding=base64"):
         raise BadRequest("url", "of a prefix may have no query other than data_encoding=base64")
     if not _PREFIX_OFFSET.fullmatch(entry.offset):
         raise BadRequest("offset", "of a prefix must be -1, now, or the offset of its started event")
-    if entry.streams and entry.include is Include.CHANGES:
-        raise BadRequest("streams", 'cannot be combined with "include": "changes"')
-    known_paths = set[str]()
-    for stream in entry.streams:
-        _check_texts(url=stream.url, streamId=stream.stream_id, offset=stream.offset)
-        path = paths.stream_path(stream.url.encode(), limits.max_path_bytes, "url")
-        # A deletion is reported on the authority of the prefix.
-        if not path.startswith(prefix) or path in known_paths:
-            raise BadRequest("url", f"{stream.url[:200]!r} is repeated, or is not under its prefix")
-        known_paths.add(path)
 
 
 def _check_texts(extra_chars: int = 0, /, **texts: str | None) -> None:

@@ -1,20 +1,18 @@
 """The reads and prefixes of a multiplexed response: their limits, their errors, and the end of the response."""
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any
-from urllib.parse import quote
 
 import msgspec
 
 from durable_streams_cluster.api import prefix_watch
 from durable_streams_cluster.api.backpressure import ResponseBudget
-from durable_streams_cluster.api.interface import ListedStream, StreamService
+from durable_streams_cluster.api.interface import ListedStream, StreamInfo, StreamService
 from durable_streams_cluster.api.prefix_watch import Interrupted, Listed, PrefixEvent, StreamCreated, StreamDeleted
-from durable_streams_cluster.api.validation import TOO_LARGE, BadRequest
+from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import AccessRevoked
 from durable_streams_cluster.common.clock import Clock
@@ -29,14 +27,7 @@ from durable_streams_cluster.http_api.auth import HttpAuthenticator
 from durable_streams_cluster.http_api.extensions import Request
 from durable_streams_cluster.http_api.live import SSE_HEADERS
 from durable_streams_cluster.http_api.multiplex.outbox import Outbox
-from durable_streams_cluster.http_api.multiplex.request import (
-    MAX_BODY_BYTES,
-    Include,
-    MultiplexRequest,
-    PrefixEntry,
-    StreamEntry,
-    estimate_resume_bytes,
-)
+from durable_streams_cluster.http_api.multiplex.request import Include, MultiplexRequest, PrefixEntry, StreamEntry
 from durable_streams_cluster.http_api.multiplex.stream_read import ServeRead, StreamRead
 from durable_streams_cluster.http_api.push import PUSH_KEY
 from durable_streams_cluster.http_api.responses import Response
@@ -97,13 +88,13 @@ class MultiplexedReads:
         """Stream the response. Raises Overloaded or ShuttingDown before it has started."""
         if self._is_draining:
             raise ShuttingDown("this node is shutting down; resume on another node")
-        if extra_requests := len(request.urls) // STREAMS_PER_CHARGE + len(request.prefixes) // PREFIXES_PER_CHARGE:
+        if extra_requests := len(request.streams) // STREAMS_PER_CHARGE + len(request.prefixes) // PREFIXES_PER_CHARGE:
             self.auth.charge(principal, requests=extra_requests)
         reads = self._anonymous_reads if principal.is_anonymous and self.auth.is_enabled else self._reads
         outbox = Outbox(http_request.send, http_request.scope.get(PUSH_KEY), self._budget)
         response = _Response(self, http_request, principal, outbox, reads)
         lifetime_s = min(self._limits.sse_lifetime_s, principal.remaining_ms(self.clock.wall_ms()) / 1000)
-        request_bytes = prefix_watch.estimate_known_bytes(request.urls)
+        request_bytes = prefix_watch.estimate_known_bytes(stream.url for stream in request.streams)
         with reads.hold(len(request.prefixes)), self.known_streams.hold(request_bytes):
             self._responses.add(response)
             try:
@@ -130,15 +121,10 @@ class _Response:
         self._open_reads: dict[str, tuple[StreamRead, asyncio.Task[None]]] = {}
         self._waiting_reads: dict[str, StreamRead] = {}
         """The reads that a limit keeps from starting, in order. Like ``_open_reads``, they are keyed by label."""
-        self._resume_bytes = Counter[str]()
-        """The size of the client's next request, by the ID of the prefix. The empty ID stands for the named streams."""
         self._has_ended = False
 
     async def run(self, request: MultiplexRequest, lifetime_s: float, keep_alive_s: float) -> None:
         """Send the response until it ends or the client disconnects."""
-        self._resume_bytes[""] = sum(estimate_resume_bytes(entry.url) for entry in request.streams)
-        for prefix in request.prefixes:
-            self._resume_bytes[prefix.id] = sum(estimate_resume_bytes(stream.url) for stream in prefix.streams)
         deadline = asyncio.get_running_loop().call_later(lifetime_s, self.end)
         async with self._group:
             monitors = [self._group.create_task(job) for job in (self._watch_client(), self._tick(keep_alive_s))]
@@ -269,7 +255,8 @@ class _Response:
             if read.has_ended:
                 return
             await asyncio.sleep(RESTART_DELAY_S)
-        is_reported_by_prefix = read.stream_id and _error_fields(error)["code"] in ("not_found", "deleted")
+        is_under_prefix = " " in read.label
+        is_reported_by_prefix = is_under_prefix and _error_fields(error)["code"] in ("not_found", "deleted")
         if not is_reported_by_prefix:
             await self._report(read.label, error)
 
@@ -280,7 +267,6 @@ class _Response:
             entry.offset = f"now:{self._shared.clock.wall_ms()}"
             await self._outbox.put("started", entry.id, {"offset": entry.offset})
         error = await self._retry(entry.id, partial(self._watch_prefix, entry))
-        del self._resume_bytes[entry.id]
         for label in [*self._open_reads, *self._waiting_reads]:
             if label.startswith(f"{entry.id} "):
                 self._stop_read(label)
@@ -309,50 +295,48 @@ class _Response:
         raise AssertionError("a prefix watch has returned")
 
     async def _run_watch(self, entry: PrefixEntry) -> None:
-        known = None if entry.include is Include.CHANGES else {each.path: each.stream_id for each in entry.streams}
+        known: dict[str, str] | None = None if entry.include is Include.CHANGES else {}
         watch = prefix_watch.PrefixWatch(self._shared.streams, entry.prefix, known, self._shared.known_streams)
-        for stream in entry.streams:
-            if stream.offset is not None:
-                offset, stream.offset = stream.offset, None  # A retry of the watch must not start the read again.
-                await self._add_member(entry, stream.path, stream.stream_id, offset)
         await watch.run(partial(self._on_prefix_event, entry))
 
     async def _on_prefix_event(self, entry: PrefixEntry, event: PrefixEvent) -> None:
         match event:
             case StreamCreated(info):
-                self._count_resume_bytes(entry, estimate_resume_bytes(quote(info.path)))
-                started_ms = int(entry.offset.partition(":")[2] or 0)
-                skips_history = isinstance(info, ListedStream) and info.created_at_ms < started_ms
-                offset = str(info.next_offset) if skips_history else "-1"
-                fields = {
-                    "streamId": info.stream_id,
-                    "contentType": info.content_type,
-                    "metadata": msgspec.Raw(info.user_metadata),
-                    "offset": offset,
-                }
-                await self._outbox.put("created", entry.label(info.path), fields)
-                await self._add_member(entry, info.path, info.stream_id, offset)
+                await self._add_discovered_stream(entry, info)
             case StreamDeleted(path):
-                self._count_resume_bytes(entry, -estimate_resume_bytes(quote(path)))
                 self._stop_read(entry.label(path))
                 await self._outbox.put("deleted", entry.label(path), {})
             case Listed():
                 entry.offset = "-1"
+                entry.last_reported_at = 0
                 await self._outbox.put("listed", entry.id, {})
             case Interrupted(error):
                 await self._report(entry.id, responses.from_error(error))
 
-    def _count_resume_bytes(self, entry: PrefixEntry, change: int) -> None:
-        """Raise BadRequest rather than report a stream with which the client could no longer resume."""
-        if entry.include is not Include.CHANGES:
-            self._resume_bytes[entry.id] += change
-            if change > 0 and self._resume_bytes.total() > MAX_BODY_BYTES:
-                rule = "matches more streams than one request can resume; follow a longer prefix, or delete old streams"
-                raise BadRequest("prefix", rule, TOO_LARGE)
+    async def _add_discovered_stream(self, entry: PrefixEntry, info: StreamInfo) -> None:
+        """Report a stream, and read it unless the client probably knows it from an earlier response.
 
-    async def _add_member(self, entry: PrefixEntry, path: str, stream_id: str, offset: str) -> None:
-        if entry.include is Include.DATA:
-            await self._add_read(StreamRead(entry.stream_entry(path, offset), self._outbox, stream_id))
+        The clocks only save work. The client ignores the data of a stream that it knows, and names a skipped stream
+        that it does not know in its next request.
+        """
+        offset = "-1"
+        is_skipped = False
+        if isinstance(info, ListedStream):
+            started_ms = int(entry.offset.partition(":")[2] or 0)
+            if info.created_at_ms < started_ms:
+                offset = str(info.next_offset)
+            is_skipped = info.created_at_ms <= entry.last_reported_at
+        fields = {
+            "streamId": info.stream_id,
+            "contentType": info.content_type,
+            "metadata": msgspec.Raw(info.user_metadata),
+            "offset": offset,
+            "reportedAt": self._shared.clock.wall_ms(),
+            "skipped": is_skipped,
+        }
+        await self._outbox.put("created", entry.label(info.path), fields)
+        if entry.include is Include.DATA and not is_skipped:
+            await self._add_read(StreamRead(entry.stream_entry(info.path, info.stream_id, offset), self._outbox))
 
 
 def _error_fields(error: Response) -> dict[str, object]:

@@ -30,15 +30,13 @@ class StreamRead:
 
     Attributes:
         label: The ID of the stream's events.
-        stream_id: The ID that the stream must have, or an empty string for any stream at the path.
         has_ended: Whether the stream is closed and was sent completely, or the read was stopped. No event follows.
     """
 
     _streams: ReadSource
 
-    def __init__(self, entry: StreamEntry, outbox: Outbox, stream_id: str = "") -> None:
+    def __init__(self, entry: StreamEntry, outbox: Outbox) -> None:
         self.label = entry.id
-        self.stream_id = stream_id
         self.has_ended = False
         self._entry = entry
         self._outbox = outbox
@@ -135,7 +133,7 @@ class StreamRead:
 
     def _check(self, result: Page | ReadRejected) -> Page | ReadRejected:
         if isinstance(result, Page):
-            if self.stream_id not in ("", result.stream_id):
+            if self._entry.stream_id not in ("", result.stream_id):
                 return NotFound()
             self._content_type = result.content_type
         return result

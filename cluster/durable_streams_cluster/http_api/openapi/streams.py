@@ -485,10 +485,13 @@ _PREFIX_ENTRY = record(
     id=_LABEL,
     include=explain(one_of("data", "streams", "changes"), "The events to report. The default is `data`."),
     offset=explain(matching("-1|now(:[0-9]+)?"), "Where to start in the streams that already exist."),
-    streams=explain(
-        array(record({"url": _RELATIVE_URL, "streamId": STRING}, offset=_ENTRY_OFFSET)),
-        "The streams that earlier responses have reported. One without `offset` is not read.",
-    ),
+    lastReportedAt=explain(COUNTER, "To resume: the `reportedAt` of the last `created` event."),
+)
+_STREAM_ENTRY = record(
+    {"url": _RELATIVE_URL},
+    offset=_ENTRY_OFFSET,
+    id=_LABEL,
+    streamId=explain(matching("[!-~]*"), "The ID that the stream must have, from its `created` event."),
 )
 _MULTIPLEX = Operation(
     name="followStreams",
@@ -502,7 +505,7 @@ _MULTIPLEX = Operation(
     body={
         "application/json": record(
             {},
-            streams=array(record({"url": _RELATIVE_URL}, offset=_ENTRY_OFFSET, id=_LABEL)),
+            streams=array(_STREAM_ENTRY),
             prefixes=array(_PREFIX_ENTRY),
         )
     },

@@ -9,7 +9,6 @@ from durable_streams_cluster.api import prefix_watch
 from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.http_api.multiplex import response
-from durable_streams_cluster.http_api.multiplex.request import estimate_resume_bytes
 from durable_streams_cluster.service import listing_changes
 from durable_streams_cluster.streams.commands import Delete, Fork
 from tests.cluster.auth.factories import POLICY, STATIC_TOKEN
@@ -66,6 +65,7 @@ async def test_resumes_with_the_changes_made_while_disconnected() -> None:
         for name in ("kept", "deleted", "recreated"):
             await put(router, f"runs/{name}", b"1")
         await put(router, "runs/was empty", b"")
+        await put(router, "runs/finished", closed=True)
         first = MultiplexedRead(deployment.shards[0].app, prefixes=[RUNS])
         await asyncio.sleep(1)
         await first.close()
@@ -74,14 +74,18 @@ async def test_resumes_with_the_changes_made_while_disconnected() -> None:
             await router.submit(Delete(f"runs/{name}"))
         for name in ("recreated", "was empty", "new"):
             await put(router, f"runs/{name}", b"new")
-        second = MultiplexedRead(deployment.shards[1].app, prefixes=[{**RUNS, "streams": first.known_streams()}])
+        prefix = {**RUNS, "lastReportedAt": first.events(name="created")[-1].fields["reportedAt"]}
+        second = MultiplexedRead(deployment.shards[1].app, *first.resume_entries(), prefixes=[prefix])
         await asyncio.sleep(1)
-        read_events = ["open", "data", "control"]
-        assert (second.names("p runs/kept"), second.text("p runs/kept")) == (read_events, "2")
-        assert second.names("p runs/deleted") == ["deleted"]
-        assert second.names("p runs/new") == ["created", *read_events]
-        for label in ("p runs/recreated", "p runs/was%20empty"):
-            assert (second.names(label), second.text(label)) == (["deleted", "created", *read_events], "new")
+        assert second.text("runs/kept") == "2"
+        for label in ("p runs/kept", "p runs/finished"):
+            assert [(event.name, event.fields["skipped"]) for event in second.events(label)] == [("created", True)]
+        assert second.names("p runs/deleted") == []
+        for url in ("runs/deleted", "runs/recreated", "runs/was%20empty"):
+            assert second.names(url) == ["error"]
+            assert second.events(url)[0].fields["code"] in ("not_found", "deleted")
+        for label in ("p runs/new", "p runs/recreated", "p runs/was%20empty"):
+            assert (second.names(label), second.text(label)) == (["created", "open", "data", "control"], "new")
         await second.close()
 
 
@@ -125,17 +129,6 @@ async def test_now_keeps_its_meaning_when_a_request_ends_before_all_shards_are_l
         await asyncio.sleep(10)
         assert (second.names(f"p {old}"), second.text(f"p {new}")) == (["created", "open", "control"], "first")
         await second.close()
-
-
-async def test_reports_only_as_many_streams_as_one_request_can_resume(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(response, "MAX_BODY_BYTES", 3 * estimate_resume_bytes(""))
-    world = await start_node()
-    read = MultiplexedRead(world.app, prefixes=[{"url": "a/"}, {"url": "b/"}])
-    for path in ("a/1", "b/1", "a/2", "b/2", "a/3"):
-        await put(world.streams, path)
-        await asyncio.sleep(1)
-    assert (read.errors("a/"), read.errors("b/"), read.text("a/ a/3")) == ([], [(413, False)], "x")
-    await read.close()
 
 
 @pytest.mark.parametrize(("include", "old_events"), [("streams", ["created", "deleted"]), ("changes", ["deleted"])])
@@ -230,8 +223,8 @@ async def test_discovery_waits_while_the_memory_for_known_streams_is_used_up(mon
 async def test_prefix_needs_list_and_each_stream_needs_read() -> None:
     server = await start_authenticated_app()
     await put(server.world.streams, "chats/2")
-    known = [{"url": "secret/1", "streamId": "1", "offset": "-1"}]
-    prefixes = [{"url": "chats/"}, {"url": "secret/", "streams": known}]
+    await put(server.world.streams, "secret/1")
+    prefixes = [{"url": "chats/"}, {"url": "secret/"}]
     read = MultiplexedRead(server.app, prefixes=prefixes, token=token("list:chats/ read:chats/1"))
     await asyncio.sleep(1)
     assert (read.text("chats/ chats/1"), read.errors("chats/ chats/2")) == ("x", [(403, False)])

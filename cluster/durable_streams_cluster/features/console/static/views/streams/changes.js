@@ -12,7 +12,8 @@ import { apiUrl, token } from "../../lib/api.js";
  */
 export function watchListing(prefix, signal) {
   const changes = new EventTarget();
-  const { follow } = connect({ url: apiUrl("v1/stream/"), token: () => token.get() });
+  const getToken = token.get() ? () => token.get() : undefined;
+  const { follow } = connect({ url: apiUrl("v1/stream/"), token: getToken, onRetry: () => {} });
   let following;
 
   // Browsers allow six HTTP/1.1 connections per origin across all tabs, so a hidden tab must not hold one.
