@@ -142,7 +142,7 @@ nightly-interop: node ## Every read method of the official clients, compared wit
 	$(NIGHTLY) -n 2
 
 nightly-failover: node ## The official clients through nodes, gateways and nginx while servers fail or restart
-	@$(REQUIRE) nginx=nginx-light openssl=openssl $(NETNS)
+	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(NETNS)
 	$(NIGHTLY)
 
 nightly-browser: node $(VENV)/.nightly ## Example applications, AI frontends, Yjs and Durable State with the JavaScript clients
@@ -186,7 +186,7 @@ nightly-kubernetes-sharding: dev .cache/kubernetes/.installed .cache/seaweedfs/.
 	@$(REQUIRE) $(IMAGE_BUILDER) $(NETNS) $(POSTGRES) curl=curl openssl=openssl
 	$(NIGHTLY) --capture no
 
-nightly-packaging: dev ## Install the wheel and the sdist with pip and uv on every Python 3.11-3.14 found
+nightly-packaging: node ## Install the npm tarball, and the wheel and the sdist with pip and uv on every Python 3.11-3.14 found
 	$(NIGHTLY) -n 2
 
 nightly-benchmark: node ## Check that the benchmark runs; too short to be a measurement
@@ -237,7 +237,7 @@ conformance: node ## Run the official suite against one node (ARGS="--url http:/
 clients: node ## Test the official clients against this server, and the SDK against the reference server
 	$(PYTEST) tests/interop $(ARGS)
 
-packaging: dev ## Run the packaging tests of all tiers
+packaging: node ## Run the packaging tests of all tiers
 	$(PYTEST) tests/packaging $(ARGS)
 
 chart: helm-binaries ## Render the chart with Helm 3 and 4 and validate it (ARGS=--rewrite updates the golden files)

@@ -115,6 +115,7 @@ export declare class Cluster {
      * Revoke every token that was issued to a user before this call. Within five seconds, the user's live reads end.
      * @param {string} subject The `subject` of the user's tokens.
      * @throws {ClusterError} The tokens may still be valid. The backend's token needs the `revoke` scope.
+     * @throws {TypeError} The subject is the backend's own.
      */
     logout(subject: string): Promise<void>;
     /**

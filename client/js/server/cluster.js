@@ -126,8 +126,10 @@ export class Cluster {
    * Revoke every token that was issued to a user before this call. Within five seconds, the user's live reads end.
    * @param {string} subject The `subject` of the user's tokens.
    * @throws {ClusterError} The tokens may still be valid. The backend's token needs the `revoke` scope.
+   * @throws {TypeError} The subject is the backend's own.
    */
   async logout(subject) {
+    if (subject === BACKEND_SUBJECT) throw new TypeError(`cannot log out "${subject}": the backend uses this name`);
     // The clock counts whole milliseconds, and a token from the current one must be revoked too.
     const body = JSON.stringify({ subject, issued_before: (Date.now() + 1) / 1000 });
     await this.request("POST", "__ds/revoke-tokens", { body });

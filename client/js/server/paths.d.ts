@@ -6,11 +6,6 @@
  */
 export declare function tenantPrefix(tenant: string): string;
 /**
- * Return a name as one path segment. Two names never share a segment.
- * @param {string} name
- */
-export declare function escapeSegment(name: string): string;
-/**
  * Percent-encode a path or a prefix.
  * @param {string} path
  * @throws {TypeError} The path is invalid. In a URL, a `..` segment would reach another tenant's streams.

@@ -21,7 +21,7 @@ export function tenantPrefix(tenant) {
  * Return a name as one path segment. Two names never share a segment.
  * @param {string} name
  */
-export function escapeSegment(name) {
+function escapeSegment(name) {
   if (!name.startsWith(ESCAPE_PREFIX) && !SPECIAL_CHARACTER.test(name) && ![".", "..", "-"].includes(name)) return name;
   const bytes = [...name].flatMap(encodeCharacter);
   return ESCAPE_PREFIX + bytes.map((byte) => byte.toString(16).padStart(2, "0")).join("");
@@ -45,9 +45,8 @@ function encodeCharacter(character) {
 export function encodePath(path) {
   const segments = typeof path === "string" ? path.replace(/\/$/, "").split("/") : [""];
   if (segments.some((segment) => ["", ".", ".."].includes(segment) || CONTROL_CHARACTER.test(segment))) {
-    throw new TypeError(
-      `invalid stream path ${JSON.stringify(path)}: a segment must not be empty, "." or "..", or have a control character`,
-    );
+    const rule = 'a segment must not be empty, "." or "..", or have a control character';
+    throw new TypeError(`invalid stream path ${JSON.stringify(path)}: ${rule}`);
   }
   return encodeURIComponent(path)
     .replace(/[!'()*]/g, (character) => `%${character.charCodeAt(0).toString(16).toUpperCase()}`)

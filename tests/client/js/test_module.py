@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -18,15 +17,6 @@ pytestmark = pytest.mark.integration
 
 HERE = Path(__file__).parent
 PACKAGE = npm.JS_MODULE.parent
-CONSUMER = """
-import { connect } from "durable-streams-cluster";
-
-for await (const event of connect({ url: "/v1/stream/" }).follow("runs/")) {
-  if (event.type === "data") event.offset satisfies string;
-}
-// @ts-expect-error The URL is required.
-connect({});
-"""
 
 
 def test_behavior_against_scripted_server() -> None:
@@ -37,17 +27,6 @@ def test_types_are_correct_and_declarations_are_current(tmp_path: Path) -> None:
     npm.run_tsc("--project", PACKAGE, "--outDir", tmp_path)
     for name in (path.relative_to(tmp_path) for path in tmp_path.rglob("*.d.ts")):
         assert (tmp_path / name).read_text() == (PACKAGE / name).read_text(), "run: make js-declarations"
-
-
-def test_installs_from_checkout_with_types(tmp_path: Path) -> None:
-    (tmp_path / "package.json").write_text("{}")
-    (tmp_path / "main.mts").write_text(CONSUMER)
-    node, npm_command = npm.commands()
-    install = [*npm_command, "install", "--offline", "--install-links", "--no-audit", str(PACKAGE)]
-    load = [*node, "--input-type=module", "--eval", "import { connect } from 'durable-streams-cluster'"]
-    for command in (install, load):
-        subprocess.run(command, cwd=tmp_path, env=npm.environment(), timeout=60, check=True)
-    npm.run_tsc("--strict", "--noEmit", "--module", "nodenext", tmp_path / "main.mts")
 
 
 def test_verifies_webhook_requests() -> None:

@@ -1,0 +1,207 @@
+// An idempotent producer that stores one model answer under a writer lease.
+import { ClusterError, sleep } from "./cluster.js";
+
+/** All answers use this producer ID, and differ in their stream or their epoch. */
+const PRODUCER_ID = "answer";
+/** A heartbeat also finds out that a silent answer was stopped. */
+const HEARTBEAT_INTERVAL_MS = 1000;
+/** A heartbeat that hangs is repeated in time, on another connection. */
+const HEARTBEAT_TIMEOUT_MS = 1500;
+const FLUSH_INTERVAL_MS = 50;
+/** How long the writer waits for an unavailable cluster. */
+const WRITE_TIMEOUT_MS = 3_600_000;
+/** The writer stops reading from the model while it has queued this many characters. */
+const MAX_QUEUED_LENGTH = 1 << 18;
+/** The rejections that a writer gets after a stop, or after its own last append. */
+const STOPPED_CODES = ["stream_closed", "producer_fenced", "lease_not_held"];
+const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
+
+/**
+ * Starts the model call, and returns its chunks. Pass the signal to the call, so that a stop cancels it.
+ * @typedef {(signal: AbortSignal) => AsyncIterable<any> | Promise<AsyncIterable<any>>} Generate
+ */
+
+/**
+ * @typedef {object} AnswerFormat
+ * @property {Record<string, string>} leaseHeaders The headers that select the lease in a heartbeat.
+ * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
+ * @property {string} finishType The type of the chunk that marks an answer as complete.
+ * @property {(chunk: any) => string} serialize
+ * @property {() => Promise<void>} storeFailure Ends the answer with an error.
+ */
+
+/**
+ * @param {number} epoch
+ * @param {number} [sequence]
+ * @returns {Record<string, string>}
+ */
+export function producerHeaders(epoch, sequence) {
+  const headers = { "Producer-Id": PRODUCER_ID, "Producer-Epoch": String(epoch) };
+  return sequence === undefined ? headers : { ...headers, "Producer-Seq": String(sequence) };
+}
+
+/**
+ * Return whether a rejection means that the answer has already ended.
+ * @param {unknown} error
+ */
+export function hasEnded(error) {
+  return error instanceof ClusterError && ENDED_CODES.includes(error.code);
+}
+
+/**
+ * End the answer of an epoch with one chunk, unless it has ended. The append uses the next epoch, which fences the
+ * writer and its requests in flight. Of several such calls, the cluster stores only the first.
+ * @param {import("./cluster.js").Cluster} cluster
+ * @param {string} path
+ * @param {number} epoch
+ * @param {object} chunk
+ * @param {import("./cluster.js").RequestOptions} [options]
+ */
+export async function interrupt(cluster, path, epoch, chunk, options = {}) {
+  const headers = { ...producerHeaders(epoch + 1, 0), ...options.headers };
+  try {
+    await cluster.request("POST", path, { ...options, headers, body: JSON.stringify(chunk) });
+  } catch (error) {
+    if (!hasEnded(error)) throw error;
+  }
+}
+
+/** The writer of one answer. It sends heartbeats only during its calls, so the lease of an abandoned one expires. */
+export class AnswerWriter {
+  #cluster;
+  #path;
+  #epoch;
+  #format;
+  #sequence = 0;
+  /** Aborted with the first error. That ends the model call and all requests. */
+  #controller = new AbortController();
+  /** @type {ClusterError | undefined} The rejection that has revealed the end of the answer. */
+  #endedBy;
+  /** @type {string[]} */
+  #queue = [];
+  #queuedLength = 0;
+  /** @type {Promise<void> | undefined} */
+  #flushing;
+  #renewedAtMs = performance.now();
+
+  /**
+   * @param {import("./cluster.js").Cluster} cluster
+   * @param {string} path
+   * @param {number} epoch
+   * @param {AnswerFormat} format
+   */
+  constructor(cluster, path, epoch, format) {
+    this.#cluster = cluster;
+    this.#path = path;
+    this.#epoch = epoch;
+    this.#format = format;
+  }
+
+  /**
+   * Store chunks that precede the model's.
+   * @param {unknown[]} chunks
+   */
+  write(chunks) {
+    return this.#runUnderLease(() => this.#append(chunks.map(this.#format.serialize)));
+  }
+
+  /**
+   * Return a source for an official helper. Iterating it stores the whole answer, and yields nothing, because the
+   * helpers' own appends are not idempotent. It ends normally after a stop, and throws after a failure.
+   * @param {Generate} generate
+   * @returns {AsyncGenerator<never, void, void>}
+   */
+  async *toSource(generate) {
+    await this.#runUnderLease(() => this.#copy(generate));
+  }
+
+  /** @param {() => Promise<void>} work */
+  async #runUnderLease(work) {
+    const { signal } = this.#controller;
+    if (signal.aborted) return;
+    const heartbeats = new AbortController();
+    try {
+      // The work may never settle, because a silent model can ignore the signal.
+      await new Promise((resolve, reject) => {
+        signal.addEventListener("abort", () => reject(signal.reason));
+        this.#sendHeartbeats(heartbeats.signal).catch(reject);
+        work().then(resolve, reject);
+      }).finally(() => heartbeats.abort());
+    } catch (error) {
+      this.#controller.abort();
+      if (!this.#endedBy) await this.#format.storeFailure();
+      if (!STOPPED_CODES.includes(this.#endedBy?.code ?? "")) throw error;
+    }
+  }
+
+  /** @param {Generate} generate */
+  async #copy(generate) {
+    const { signal } = this.#controller;
+    /** @type {string[]} A finish chunk is held back, so that it is stored atomically with the end of the lease. */
+    const held = [];
+    try {
+      for await (const chunk of await generate(signal)) {
+        signal.throwIfAborted();
+        for (const text of held.splice(0)) this.#enqueue(text);
+        const text = this.#format.serialize(chunk);
+        if (chunk.type === this.#format.finishType) held.push(text);
+        else this.#enqueue(text);
+        if (this.#queuedLength > MAX_QUEUED_LENGTH) await this.#flushing;
+      }
+    } finally {
+      await this.#flushing;
+    }
+    await this.#append(held, this.#format.endHeaders);
+  }
+
+  /** @param {string} text */
+  #enqueue(text) {
+    this.#queue.push(text);
+    this.#queuedLength += text.length;
+    this.#flushing ??= this.#flush().catch((error) => this.#controller.abort(error));
+  }
+
+  async #flush() {
+    while (this.#queue.length > 0) {
+      this.#queuedLength = 0;
+      await Promise.all([this.#append(this.#queue.splice(0)), sleep(FLUSH_INTERVAL_MS)]);
+    }
+    this.#flushing = undefined;
+  }
+
+  /**
+   * @param {string[]} texts
+   * @param {Record<string, string>} [extraHeaders]
+   */
+  async #append(texts, extraHeaders) {
+    const headers = { ...producerHeaders(this.#epoch, this.#sequence++), ...extraHeaders };
+    const body = texts.length > 0 ? `[${texts.join(",")}]` : undefined;
+    await this.#send("POST", { headers, body, signal: this.#controller.signal });
+  }
+
+  /** @param {AbortSignal} signal */
+  async #sendHeartbeats(signal) {
+    const headers = { ...this.#format.leaseHeaders, "Stream-Lease": "renew" };
+    for (;;) {
+      const delayMs = this.#renewedAtMs + HEARTBEAT_INTERVAL_MS - performance.now();
+      if (delayMs > 0) await sleep(delayMs, signal);
+      else await this.#send("PATCH", { headers, signal, attemptTimeoutMs: HEARTBEAT_TIMEOUT_MS });
+    }
+  }
+
+  /**
+   * @param {string} method
+   * @param {import("./cluster.js").RequestOptions} options
+   */
+  async #send(method, options) {
+    // An acknowledged retry can be a duplicate, which renews nothing. So the time of the first attempt counts.
+    const sentAtMs = performance.now();
+    try {
+      await this.#cluster.request(method, this.#path, { ...options, timeoutMs: WRITE_TIMEOUT_MS });
+    } catch (error) {
+      if (hasEnded(error)) this.#endedBy ??= /** @type {ClusterError} */ (error);
+      throw error;
+    }
+    this.#renewedAtMs = Math.max(this.#renewedAtMs, sentAtMs);
+  }
+}

@@ -1,0 +1,66 @@
+export type Cluster = import("./cluster.js").Cluster;
+export type Generate = import("./answer-writer.js").Generate;
+/**
+ * Create the stream of one AI SDK answer, and return the options for `toDurableStreamResponse` of
+ * `@durable-streams/aisdk-transport`. Each chunk is then stored once. If the model call or the backend fails, or the
+ * cluster rejects a chunk, the answer ends with an `error` chunk.
+ * @param {Cluster} cluster
+ * @param {string} path A new path for each answer, without percent-encoding.
+ * @param {Generate} generate Returns UI message chunks.
+ * @param {{leaseSeconds?: number, readUrl?: string | URL}} [options] The answer fails `leaseSeconds` (by default 5)
+ *   after the backend's last request. Pages read at `readUrl`, which defaults to the stream's URL.
+ * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
+ *   headers: Cluster["headers"], createIfMissing: false}}>}
+ * @throws {ClusterError} The stream was not created, for example because it exists or a quota is exhausted.
+ */
+export declare function protectAnswer(cluster: Cluster, path: string, generate: Generate, { leaseSeconds, readUrl }?: {
+    leaseSeconds?: number;
+    readUrl?: string | URL;
+}): Promise<{
+    source: AsyncIterable<never>;
+    stream: {
+        writeUrl: string;
+        readUrl?: string | URL;
+        headers: Cluster["headers"];
+        createIfMissing: false;
+    };
+}>;
+/**
+ * End an AI SDK answer with an `abort` chunk, unless it has ended. Any backend process can call this. The process that
+ * writes the answer cancels its model call within about a second.
+ * @param {Cluster} cluster
+ * @param {string} path The path that was passed to `protectAnswer`.
+ * @throws {ClusterError} The answer may still be running.
+ */
+export declare function stopAnswer(cluster: Cluster, path: string): Promise<void>;
+/**
+ * Start a run in the stream of a TanStack AI chat, and return the options for `toDurableChatSessionResponse` of
+ * `@durable-streams/tanstack-ai-transport`. Each event is then stored once. If the model call or the backend fails, or
+ * the cluster rejects an event, the run ends with `RUN_ERROR`. A run that is still in flight is stopped first.
+ * @param {Cluster} cluster
+ * @param {string} path The chat's path, without percent-encoding. The stream is created if necessary, and stays open.
+ * @param {Generate} generate Returns AG-UI events.
+ * @param {{leaseSeconds?: number}} [options] The run fails `leaseSeconds` (by default 5) after the backend's last
+ *   request.
+ * @returns {Promise<{responseStream: AsyncIterable<never>, stream: {writeUrl: string, fetchClient: typeof fetch,
+ *   createIfMissing: false}}>}
+ * @throws {ClusterError} The run has not started. The code is `producer_fenced` if a concurrent run has won.
+ */
+export declare function protectChatRun(cluster: Cluster, path: string, generate: Generate, { leaseSeconds }?: {
+    leaseSeconds?: number;
+}): Promise<{
+    responseStream: AsyncIterable<never>;
+    stream: {
+        writeUrl: string;
+        fetchClient: typeof fetch;
+        createIfMissing: false;
+    };
+}>;
+/**
+ * End the run in flight of a TanStack AI chat, if there is one, with a cancelled `RUN_FINISHED`. Any backend process
+ * can call this. The process that writes the run cancels its model call within about a second.
+ * @param {Cluster} cluster
+ * @param {string} path The path that was passed to `protectChatRun`.
+ * @throws {ClusterError} The run may still be in flight.
+ */
+export declare function stopChatRun(cluster: Cluster, path: string): Promise<void>;

@@ -1,0 +1,234 @@
+// The protected official server helpers against a real node. Faults are injected through the `fetch` option.
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+import { toDurableStreamResponse } from "@durable-streams/aisdk-transport";
+import { toDurableChatSessionResponse } from "@durable-streams/tanstack-ai-transport";
+import {
+  Cluster,
+  mint,
+  protectAnswer,
+  protectChatRun,
+  stopAnswer,
+  stopChatRun,
+  tenantPrefix,
+} from "durable-streams-cluster/server";
+
+const [url, signingKey] = process.argv.slice(2);
+const cluster = new Cluster({ url, signingKey });
+const QUESTION = { id: "q", role: "user", parts: [{ type: "text", content: "Hi" }] };
+
+const FORMATS = {
+  "AI SDK": {
+    start: { type: "start" },
+    delta: { type: "text-delta", id: "t", delta: "Hello" },
+    finish: { type: "finish" },
+    error: { type: "error", errorText: "The answer was interrupted." },
+    stopped: { type: "abort" },
+    echoCount: 0,
+    stop: stopAnswer,
+    async answer(backend, path, generate, options = { mode: "await" }) {
+      const safe = await protectAnswer(backend, path, generate, { leaseSeconds: 3 });
+      return toDurableStreamResponse({ ...safe, ...options });
+    },
+  },
+  "TanStack AI": {
+    start: { type: "RUN_STARTED", runId: "r" },
+    delta: { type: "TEXT_MESSAGE_CONTENT", messageId: "a", delta: "Hello" },
+    finish: { type: "RUN_FINISHED", runId: "r" },
+    error: { type: "RUN_ERROR", message: "The answer was interrupted." },
+    stopped: { type: "RUN_FINISHED", runId: "r", finishReason: "stop", outcome: { type: "cancelled" } },
+    echoCount: 3,
+    stop: stopChatRun,
+    async answer(backend, path, generate, options = { mode: "await" }) {
+      const safe = await protectChatRun(backend, path, generate, { leaseSeconds: 3 });
+      return toDurableChatSessionResponse({ ...safe, newMessages: [QUESTION], ...options });
+    },
+  },
+};
+
+const newPath = (tenant = "ann") => `${tenantPrefix(tenant)}chats/${crypto.randomUUID()}`;
+const connectThrough = (fetch) => new Cluster({ url, signingKey, fetch });
+
+function signalOnce() {
+  let notify;
+  const promise = new Promise((resolve) => (notify = resolve));
+  return { promise, notify };
+}
+
+/** Return a stream's messages as soon as there are at least `count`. */
+async function read(path, count = 1) {
+  const messages = [];
+  for (let offset = "-1"; messages.length < count; ) {
+    const page = await cluster.request("GET", path, { query: { offset, live: "long-poll" } });
+    if (page.status === 200) messages.push(...(await page.json()));
+    if (page.headers.has("stream-closed")) break;
+    offset = page.headers.get("stream-next-offset");
+  }
+  return messages;
+}
+
+for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answer }] of Object.entries(FORMATS)) {
+  const readAnswer = async (path, count = 1) => (await read(path, echoCount + count)).slice(echoCount);
+
+  async function* complete() {
+    yield* [start, delta, finish];
+  }
+
+  /** Start an answer whose model falls silent and ignores its signal. */
+  async function startSilentAnswer(backend, path) {
+    const cancelled = signalOnce();
+    async function* generate(signal) {
+      signal.addEventListener("abort", cancelled.notify);
+      yield start;
+      await new Promise(() => {});
+    }
+    let writing;
+    await answer(backend, path, generate, { waitUntil: (task) => (writing = task) });
+    await readAnswer(path);
+    return { ended: Promise.all([cancelled.promise, writing]) };
+  }
+
+  describe(name, { concurrency: true }, () => {
+    const FAULTS = {
+      "a broken connection": () => Promise.reject(new TypeError("fetch failed")),
+      "a 502 page": () => new Response("<html>", { status: 502 }),
+    };
+    for (const [fault, respond] of Object.entries(FAULTS)) {
+      it(`stores each chunk once if every request first ends in ${fault}`, async () => {
+        const path = newPath();
+        let requestCount = 0;
+        const backend = connectThrough(async (...request) => {
+          const response = await fetch(...request);
+          return requestCount++ % 2 === 0 ? respond() : response;
+        });
+        await answer(backend, path, complete);
+        assert.deepEqual(await readAnswer(path), [start, delta, finish]);
+      });
+    }
+
+    it("keeps its lease while Retry-After outlasts it", async () => {
+      const path = newPath();
+      let isLimited = true;
+      const backend = connectThrough(async (target, init) => {
+        if (init.method !== "POST" || !isLimited) return fetch(target, init);
+        isLimited = false;
+        return new Response(null, { status: 429, headers: { "Retry-After": "5" } });
+      });
+      await answer(backend, path, complete);
+      assert.deepEqual(await readAnswer(path), [start, delta, finish]);
+    });
+
+    it("ends with an error that hides the model's exception", async () => {
+      const path = newPath();
+      async function* fail() {
+        yield* [start, delta, finish];
+        throw new Error("secret");
+      }
+      await assert.rejects(answer(cluster, path, fail), /secret/);
+      assert.deepEqual(await readAnswer(path), [start, delta, error]);
+    });
+
+    it("ends with an error if a chunk exceeds the quota", async () => {
+      const path = newPath("small");
+      async function* overflow() {
+        yield* [start, { ...delta, delta: "x".repeat(100_000) }, finish];
+      }
+      await assert.rejects(answer(cluster, path, overflow), { code: "quota_exceeded" });
+      assert.deepEqual(await readAnswer(path, 2), [start, error]);
+    });
+
+    it("ends with an error if the cluster also rejects the error", async () => {
+      const path = newPath();
+      const backend = connectThrough(async (target, init) => {
+        const isRejected = init.method === "POST" && /Hello|interrupted/.test(init.body);
+        return isRejected ? new Response(null, { status: 413 }) : fetch(target, init);
+      });
+      await assert.rejects(answer(backend, path, complete), { status: 413 });
+      assert.deepEqual(await readAnswer(path, 2), [start, error]);
+    });
+
+    it("ends with an error and cancels the model if the backend loses its lease", async () => {
+      const path = newPath();
+      let isCutOff = false;
+      const backend = connectThrough((...request) => (isCutOff ? Promise.reject(new Error()) : fetch(...request)));
+      const { ended } = await startSilentAnswer(backend, path);
+      isCutOff = true;
+      await readAnswer(path, 2);
+      isCutOff = false;
+      await ended;
+      await stop(cluster, path);
+      assert.deepEqual(await readAnswer(path), [start, error]);
+    });
+
+    it("cancels a silent model after a stop from another process", async () => {
+      const path = newPath();
+      const { ended } = await startSilentAnswer(connectThrough(fetch), path);
+      await Promise.all([stop(cluster, path), stop(cluster, path)]);
+      await ended;
+      assert.deepEqual(await readAnswer(path), [start, stopped]);
+    });
+
+    it("ignores a stop before and after the answer", async () => {
+      const path = newPath();
+      await stop(cluster, path);
+      await answer(cluster, path, complete);
+      await stop(cluster, path);
+      assert.deepEqual(await readAnswer(path), [start, delta, finish]);
+    });
+
+    it("cancels the model when its tenant is deleted", async () => {
+      const { ended } = await startSilentAnswer(cluster, newPath(name));
+      await cluster.deleteTenant(name);
+      await ended;
+    });
+
+    it("never mixes two answers with one path", async () => {
+      const path = newPath();
+      const { ended } = await startSilentAnswer(cluster, path);
+      if (name === "AI SDK") {
+        await assert.rejects(answer(cluster, path, complete), { code: "config_mismatch" });
+        await stop(cluster, path);
+      } else {
+        await answer(cluster, path, complete);
+        const events = await readAnswer(path);
+        events.splice(2, echoCount);
+        assert.deepEqual(events, [start, stopped, start, delta, finish]);
+      }
+      await ended;
+    });
+  });
+}
+
+describe("Cluster", () => {
+  it("deletes a tenant with several pages of streams and a Yjs document, and no other tenant", async () => {
+    const kept = newPath("al");
+    const document = new URL("/v1/yjs/tenants/docs/alice/plan", url);
+    const paths = Array.from({ length: 101 }, () => newPath("alice"));
+    await Promise.all([kept, document, ...paths].map((path) => cluster.request("PUT", path)));
+    await cluster.deleteTenant("alice");
+    const listing = await cluster.request("GET", "", { query: { prefix: "tenants/al" } });
+    assert.deepEqual(
+      (await listing.json()).streams.map((stream) => stream.path),
+      [kept],
+    );
+    await assert.rejects(cluster.request("GET", document), { status: 404 });
+  });
+
+  it("rejects a user's old token after a logout, and accepts a new one", async () => {
+    const grants = { list: "tenants/bob/", subject: "bob" };
+    const list = (token) => new Cluster({ url, token }).request("GET", "", { query: { prefix: grants.list } });
+    const oldToken = await mint(signingKey, grants);
+    await cluster.logout("bob");
+    await list(await mint(signingKey, grants));
+    await assert.rejects(
+      async () => {
+        for (;;) await list(oldToken);
+      },
+      { status: 401 },
+    );
+  });
+
+  it("rejects a path that would leave its tenant", () => {
+    assert.throws(() => cluster.urlOf("tenants/ann/../bob/chat"), /invalid stream path/);
+  });
+});

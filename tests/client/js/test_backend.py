@@ -1,0 +1,67 @@
+"""The entry point ``durable-streams-cluster/server``: tokens, tenants and the protected AI helpers."""
+
+import json
+import re
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from durable_streams_client import tenant_prefix, tokens
+from tests.support import npm
+from tests.support.server_process import ROOT, running_server
+
+HERE = Path(__file__).parent
+PROJECT = ROOT / "tests" / "interop" / "all_clients"
+KEY = "k" * 40
+NOW_MS = 1_900_000_000_250
+GRANTS: list[dict[str, Any]] = [
+    {"read": "chats/42"},
+    {"list": "a/", "read": ["a/", "b"], "all": "b", "allow": ["revoke"], "subject": "ann", "ttl_s": 0.9},
+    {"create": "*", "append": "a b/ü%2F+:!'(*)~😀/", "delete": "x", "subscribe": "y/", "wake": "z"},
+    *({"read": path} for path in ("", "/", "a/*", "a//b", "a/../b", "a\nb", "a//", "\ud800")),
+    {},
+    {"read": "a", "ttl_s": 0},
+    {"allow": ["root"]},
+]
+TENANTS = ["ann", "a/b", "..", "-", "hex~61", "a*", "%2a", "ü😀", "😀/\n", "\ud800", "\udfff"]
+
+
+def mint_or_none(grant: dict[str, Any]) -> str | None:
+    try:
+        return tokens.mint(KEY, **grant)
+    except ValueError:
+        return None
+
+
+@pytest.mark.integration
+def test_tokens_and_tenant_prefixes_equal_those_of_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = datetime.fromtimestamp(NOW_MS / 1000, UTC)
+    monkeypatch.setattr(tokens, "datetime", SimpleNamespace(now=lambda _zone: now))
+    inputs = json.dumps({"key": KEY, "nowMs": NOW_MS, "grants": GRANTS, "tenants": TENANTS})
+    output = json.loads(npm.run_script(HERE / "tokens.mjs", [inputs.replace("ttl_s", "ttlSeconds")]))
+    assert output["tokens"] == [mint_or_none(grant) for grant in GRANTS]
+    assert output["prefixes"] == [tenant_prefix(tenant) for tenant in TENANTS]
+
+
+@pytest.mark.nightly(part="interop")
+def test_protected_helpers_survive_faults(tmp_path: Path) -> None:
+    auth_file = tmp_path / "auth.toml"
+    auth_file.touch(0o600)
+    auth_file.write_text(f'[signing]\nkeys = ["{KEY}"]\n[tenants.overrides]\nsmall = {{ stored-bytes = "50KiB" }}\n')
+    with running_server("--in-memory", auth_file=str(auth_file)) as node:
+        npm.run_script(HERE / "answers.test.mjs", [node.stream(""), KEY], timeout_s=120, project=PROJECT)
+
+
+@pytest.mark.nightly(part="interop")
+@pytest.mark.parametrize("guide", ["state.md", "writer-leases.md"])
+def test_example_in_guide_runs(guide: str, tmp_path: Path) -> None:
+    (code,) = re.findall(
+        r"^```js\n(.*?)^```$", (ROOT / "docs" / "guides" / guide).read_text(), re.DOTALL | re.MULTILINE
+    )
+    script = tmp_path / "example.mjs"
+    with running_server("--in-memory") as node:
+        script.write_text(code.replace("http://127.0.0.1:4437", node.url))
+        npm.run_script(script, [], project=PROJECT)

@@ -1,0 +1,64 @@
+"""Installation of the JavaScript package from its tarball."""
+
+import json
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.support import npm
+from tests.support.server_process import ROOT
+
+pytestmark = pytest.mark.nightly(part="packaging")
+
+PACKAGE = npm.JS_MODULE.parent
+CONSUMER = """
+import { toDurableStreamResponse } from "@durable-streams/aisdk-transport";
+import { toDurableChatSessionResponse } from "@durable-streams/tanstack-ai-transport";
+import { connect } from "durable-streams-cluster";
+import { Cluster, mint, protectAnswer, protectChatRun, tenantPrefix } from "durable-streams-cluster/server";
+
+for await (const event of connect({ url: "/v1/stream/" }).follow("runs/")) {
+  if (event.type === "data") event.offset satisfies string;
+}
+// @ts-expect-error The URL is required.
+connect({});
+
+const cluster = new Cluster({ url: "https://example.com/v1/stream/", signingKey: "key" });
+async function* generate(signal: AbortSignal) {}
+await toDurableStreamResponse(await protectAnswer(cluster, "answers/1", generate));
+await toDurableChatSessionResponse({ ...(await protectChatRun(cluster, "chats/1", generate)), newMessages: [] });
+(await mint("key", { read: tenantPrefix("ann") })) satisfies string;
+// @ts-expect-error There is no such operation.
+await mint("key", { write: "chats/" });
+"""
+
+
+def run(directory: Path, *command: str) -> str:
+    env = npm.environment()
+    return subprocess.run(
+        command, cwd=directory, env=env, stdout=subprocess.PIPE, text=True, timeout=60, check=True
+    ).stdout
+
+
+def test_tarball_installs_loads_and_has_types() -> None:
+    node, npm_command = npm.commands()
+    with npm.workspace(project=ROOT / "tests" / "interop" / "all_clients") as directory:
+        installed = directory / "node_modules" / "durable-streams-cluster"
+        installed.unlink()
+        (directory / "package.json").write_text("{}")
+        tarball = run(directory, *npm_command, "pack", "--silent", str(PACKAGE)).strip()
+        run(directory, *npm_command, "install", "--offline", "--no-audit", f"./{tarball}")
+
+        manifest = json.loads((installed / "package.json").read_text())
+        assert manifest["version"] == tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+        assert not {"private", "dependencies"} & manifest.keys()
+        assert (installed / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()
+        assert (installed / "README.md").exists()
+        for entry_point, files in manifest["exports"].items():
+            assert (installed / files["types"]).exists()
+            run(directory, *node, "--eval", f"import('{manifest['name']}{entry_point.removeprefix('.')}')")
+
+        (directory / "main.mts").write_text(CONSUMER)
+        npm.run_tsc("--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext", directory / "main.mts")
