@@ -54,6 +54,7 @@ nav:
       - tutorials/first-stream.md
       - tutorials/three-nodes.md
       - tutorials/ai-chat.md
+      - tutorials/node.md
   - Guides:
       - guides/console.md
       - guides/cli.md
@@ -110,6 +111,7 @@ nav:
       - reference/ai-sdk.md
       - reference/ai-providers.md
       - reference/tanstack-ai.md
+      - reference/javascript-server.md
       - reference/postgres-types.md
       - Python SDK:
           - reference/sdk.md

@@ -55,9 +55,9 @@ class Deployment:
         command += ["--target", _grpc_address(node), "--shard", str(node.shard)]
         subprocess.run(command, env=clean_environment(), check=True, timeout=READY_TIMEOUT_S)
 
-    def start_gateways(self, count: int, targets: Sequence[Node]) -> list[GatewayServer]:
+    def start_gateways(self, count: int, targets: Sequence[Node], arguments: Sequence[str] = ()) -> list[GatewayServer]:
         addresses = [_grpc_address(node) for node in targets]
-        gateways = [GatewayServer(self.folder / f"gateway-{number}", addresses) for number in range(count)]
+        gateways = [GatewayServer(self.folder / f"gateway-{number}", addresses, arguments) for number in range(count)]
         processes = [gateway.launch() for gateway in gateways]
         for gateway in gateways:
             self._stack.callback(gateway.kill)
@@ -87,12 +87,17 @@ def _grpc_address(node: Node) -> str:
 
 
 @contextlib.contextmanager
-def running_deployment(folder: Path, *, shards: int = 1, namespaces: bool = False) -> Iterator[Deployment]:
+def running_deployment(
+    folder: Path, *, shards: int = 1, namespaces: bool = False, auth_file: Path | None = None
+) -> Iterator[Deployment]:
     """Run the nodes, each in its own network namespace if ``namespaces`` is set, and leave no process running."""
     environment_class = NetworkEnvironment if namespaces else Environment
     reason = environment_class.unavailable_reason()
     assert not reason, reason
     environment = environment_class(folder, MEMBERS_PER_SHARD, shards)
+    if auth_file is not None:
+        for node in environment.nodes:
+            node.extra_env["DURABLE_STREAMS_AUTH_FILE"] = str(auth_file)
     with contextlib.ExitStack() as stack:
         stack.callback(environment.tear_down)
         environment.set_up()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.failover import faults
-from tests.interop.failover.clients import CLIENTS
+from tests.interop.failover.clients import CLIENTS, PROTECTED_AI_SDK
 from tests.interop.failover.deployment import Deployment, running_deployment
 from tests.interop.failover.workload import Cell, Workload, running_workload
 from tests.robustness.chaos.cluster import Node
@@ -54,7 +54,8 @@ def running_matrix(deployment: Deployment, roles: Roles, gateways: Sequence[Gate
     }
     for server in (roles.other_shard_node, *gateways):
         deployment.wait_until_serving(server)
-    cells = [Cell(client, route, url, url, SHARD) for client in CLIENTS for route, url in routes.items()]
+    clients = (*CLIENTS, PROTECTED_AI_SDK)
+    cells = [Cell(client, route, url, url, SHARD) for client in clients for route, url in routes.items()]
     with running_workload(deployment, cells) as workload:
         workload.allow_messages()
         workload.wait_for_progress()

@@ -44,6 +44,8 @@ CLIENTS = (
     YJS,
     Client("python", "python_client.py"),
 )
+PROTECTED_AI_SDK = replace(AI_SDK, name="protected-ai-sdk", program="protected_ai_sdk.mjs")
+"""The backend and the page of docs/tutorials/node.md. ``test_node_tutorial.py`` kills their own gateway."""
 WORKAROUNDS = (
     Client("retrying-producer", "retrying_producer.mjs"),
     replace(YJS, name="resending-yjs", program="resending_yjs.mjs"),
