@@ -34,7 +34,7 @@ async def play(behavior: str) -> AsyncIterator[tuple[str, str]]:
     deltas = {
         "text": [("content", "An "), ("content", "answer")],
         "slow": [("content", str(index)) for index in range(SLOW_TOKEN_COUNT)],
-        "reasoning": [("reasoning_content", "Hm"), ("content", "An answer")],
+        "reasoning": [("reasoning_content", f"Hm {uuid4().hex}"), ("content", "An answer")],
         "failure": [("content", "An "), ("content", "error")],
     }.get(kind, [("name", kind), ("arguments", '{"city":'), ("arguments", '"Oslo"}')])
     for delta in deltas[:-1]:

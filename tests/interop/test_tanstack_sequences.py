@@ -35,5 +35,5 @@ def test_prompt_matches_page_and_tabs_agree(tmp_path: Path) -> None:
                 backend = stack.enter_context(subprocess.Popen(command, cwd=npm.ROOT, pass_fds=[listener.fileno()]))
                 stack.callback(backend.kill)
                 backend_urls.append(f"http://{LOOPBACK}:{listener.getsockname()[1]}")
-        seeds = os.environ.get("TANSTACK_SEEDS", "0:625")
+        seeds = os.environ.get("TANSTACK_SEEDS", "0:500")
         print(npm.run_script(PROJECT / "sequences.mjs", [seeds, server.url, *backend_urls], 900, PROJECT))

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import Any, NamedTuple
 
 from durable_streams_client.ai.ag_ui import (
@@ -176,6 +176,7 @@ class ChatLog:
         """
         stored = self.build_messages()
         sent = list(map(repair_surrogates, body["messages"]))
+        self._restore_answer_id(sent)
         last_response_id = self._find_last_response_id(body)
         is_current = last_response_id == self.latest_response_id
         if sent[-1]["role"] == "user" and not body.get("resume"):
@@ -191,6 +192,30 @@ class ChatLog:
         interrupted_ids = [call_id for call_id in _find_unanswered_calls(messages) if call_id not in pending]
         events = self._encode_change(stored, messages, body)
         return [*events, *map(_encode_result, results), *_encode_interruptions(interrupted_ids)]
+
+    def _restore_answer_id(self, sent: list[Message]) -> None:
+        """Give the stored ID to an answer that a page has sent before the response named it.
+
+        Until then, as during its first reasoning, the answer has a random ID in each page. A page has at most one such
+        answer, which is recognized by its opening.
+        """
+        versions = self._builder.index_versions()
+        unnamed = [index for index, message in enumerate(sent) if _is_unnamed_answer(message, versions)]
+        if not unnamed:
+            return
+        answer = sent[unnamed[-1]]
+        sent_ids = {message["id"] for message in sent}
+        matching_ids = [
+            key
+            for key, version in versions.items()
+            if key not in sent_ids and _describe_opening(version["parts"]).startswith(answer["opening"])
+        ]
+        if not matching_ids:
+            return
+        # Several answers can start alike. Prefer the one at the same position, and otherwise take the newest.
+        stored_successors = {first["id"]: second["id"] for first, second in pairwise(self._builder.messages)}
+        successor_id = stored_successors.get(sent[unnamed[-1] - 1]["id"]) if unnamed[-1] > 0 else None
+        answer["id"] = successor_id if successor_id in matching_ids else matching_ids[-1]
 
     def _find_last_response_id(self, body: Mapping[str, Any]) -> str | None:
         """Return the latest response that a request's page has seen, or None if the request only adds messages."""
@@ -317,9 +342,31 @@ def _drop_stored_content(message: object) -> object:
     match message:
         case {"id": key, "role": role, "parts": list(parts)} if role != "user":
             kept = [part for part in parts if isinstance(part, dict) and _is_used_part(part)]
-            return {"id": key, "role": role, "parts": kept}
+            return {"id": key, "role": role, "parts": kept, "opening": _describe_opening(parts)}
         case _:
             return message
+
+
+def _describe_opening(parts: Sequence[object]) -> str:
+    """Return a description of a message's first part, which later events can only extend.
+
+    It is empty unless that part can arrive before the ID of its message.
+    """
+    match parts:
+        case [{"type": "thinking", "content": str(text)}, *_] if text:
+            return f"thinking {text}"
+        case [{"type": "structured-output", "raw": str(text)}, *_] if text:
+            return f"structured-output {text}"
+        case [{"type": "tool-call", "id": str(call_id)}, *_]:
+            return f"tool-call {call_id!r}"
+        case [{"type": "subagent", "subagent": {"id": str(run_id)}}, *_]:
+            return f"subagent {run_id!r}"
+        case _:
+            return ""
+
+
+def _is_unnamed_answer(message: Message, versions: Mapping[str, Message]) -> bool:
+    return message["role"] == "assistant" and message["id"] not in versions and bool(message["opening"])
 
 
 def _is_used_part(part: Chunk) -> bool:

@@ -474,6 +474,58 @@ async def test_page_cannot_add_reasoning_to_stored_answer(server: Server) -> Non
         assert reply.status_code == 400
 
 
+def thinking(text: str) -> dict[str, Any]:
+    return {"type": "REASONING_MESSAGE_CONTENT", "messageId": "reasoning", "delta": text}
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize(
+    ("event", "part"),
+    [
+        (thinking("Let me see"), {"type": "thinking", "content": "Let me"}),
+        ({"type": "TOOL_CALL_START", "toolCallId": "c", "toolCallName": "look"}, {"type": "tool-call", "id": "c"}),
+    ],
+)
+async def test_keeps_answer_that_page_shows_under_its_own_id(
+    server: Server, event: Any, part: Any, is_named: bool
+) -> None:
+    async with new_chat(server) as chat:
+        events = [START_EVENTS[0], event, START_EVENTS[1]] if is_named else [START_EVENTS[0], event]
+        source = FakeResponse()
+        source.emit(*events)
+        reply = await chat.start([USER_MESSAGE], source)
+        await read_until(chat.stream.consume(reply["offset"]).iter_json(), events[-1]["type"])
+        shown = {"id": "random", "role": "assistant", "parts": [part]}
+        await chat.start([USER_MESSAGE, shown, question("next")], **await chat.page_fields())
+        answer_id = "a" if is_named else f"{reply['responseId']}-message"
+        assert [message["id"] for message in await chat.messages()] == ["q", answer_id, "next"]
+        assert await chat.removed() == []
+
+
+@pytest.mark.parametrize(
+    ("sent_ids", "text", "expected_ids"),
+    [
+        (["q1", "random"], "Let", ["q1", "a1"]),
+        (["random"], "Let", ["a2"]),
+        (["q1", "random"], "Let me think", ["q1", "a2"]),
+        (["q1", "a1", "q2", "a2", "random"], "Let", ["q1", "a1", "q2", "a2"]),
+        (["q1", "random"], "I must agree", ["q1"]),
+    ],
+)
+async def test_recognizes_unnamed_answer_by_opening_and_position(
+    server: Server, sent_ids: list[str], text: str, expected_ids: list[str]
+) -> None:
+    def answer(key: str, reasoning: str) -> dict[str, Any]:
+        return {"id": key, "role": "assistant", "parts": [{"type": "thinking", "content": reasoning}]}
+
+    stored = [question("q1"), answer("a1", "Let me see"), question("q2"), answer("a2", "Let me think")]
+    by_id = {message["id"]: message for message in [*stored, answer("random", text)]}
+    async with new_chat(server) as chat:
+        await chat.update(lambda _: stored)
+        await chat.start([*(by_id[key] for key in sent_ids), question("next")], **await chat.page_fields())
+        assert await chat.messages() == [*(by_id[key] for key in expected_ids), question("next")]
+
+
 async def test_invalid_request_and_stop_do_not_create_chat(server: Server) -> None:
     changes = [{"id": []}, {"parts": [1]}, {"parts": [{"type": "tool-call"}]}, {"metadata": {"a": float("nan")}}]
     message_lists = [[], [1], [USER_MESSAGE] * 2, *([{**USER_MESSAGE, **change}] for change in changes)]

@@ -47,18 +47,36 @@ function comparable(messages) {
   })
 }
 
+/** Replace the random ID that a page gives to an answer during its first reasoning. Each reasoning is unique. */
+function withStoredId(message, prompt) {
+  if (message.role !== "assistant" || !/^msg-\d+-/.test(message.id)) return message
+  const reasoning = message.parts[0]?.content
+  // With neither a stored ID nor stored content, the message is the page's own invention.
+  if (reasoning === FORGED_TEXT) return { ...message, id: FORGED_TEXT }
+  const stored = prompt.find(({ parts }) => parts[0]?.type === "thinking" && parts[0].content === reasoning)
+  count("answer without a stored ID")
+  return { ...message, id: stored?.id ?? message.id }
+}
+
 /** Check a prompt against the messages that its page showed. Only a stale page may lack some of the prompt. */
 function assertPrompt(prompt, shown, isCurrent) {
   assert.ok(!JSON.stringify(prompt).includes(FORGED_TEXT), "the prompt has forged content")
   const outline = (messages) => messages.map(({ id, role, parts }) => (role === "user" ? { id, parts } : { id }))
   if (!isCurrent) return assert.equal(prompt.at(-1).id, shown.at(-1).id)
-  assert.deepEqual(outline(prompt), outline(shown.filter(({ id }) => id !== FORGED_TEXT)))
+  shown = shown.map((message) => withStoredId(message, prompt)).filter(({ id }) => id !== FORGED_TEXT)
+  assert.deepEqual(outline(prompt), outline(shown))
   // The page may not have read the end of an answer yet.
   const textOf = ({ parts }) => parts.map((part) => (part.type === "text" ? part.content : "")).join("")
   for (const message of prompt) {
     const text = textOf(shown.find(({ id }) => id === message.id))
     assert.ok(text === FORGED_TEXT || textOf(message).startsWith(text), `the prompt lacks "${text}"`)
   }
+}
+
+/** Return an error's message, and both values of a failed comparison, because Node.js shortens their difference. */
+function describe({ message, operator, actual, expected }) {
+  if (operator !== "deepStrictEqual") return message
+  return `${message}\nactual: ${JSON.stringify(actual)}\nexpected: ${JSON.stringify(expected)}`
 }
 
 async function eventually(check) {
@@ -189,7 +207,7 @@ class Tab {
       try {
         assertPrompt(prompt, messages, hasSeenAll)
       } catch (error) {
-        chat.errors.push(error.message)
+        chat.errors.push(describe(error))
       }
     }
     if (fault === "lost reply") throw new TypeError("fetch failed")
@@ -232,7 +250,7 @@ async function assertAgree(chat, tabs) {
     const lost = [...chat.accepted].filter((text) => !shown.includes(text) && !chat.removable.has(text))
     assert.deepEqual({ lost, shown }, { lost: [], shown: [...new Set(shown)].filter((q) => chat.accepted.has(q)) })
   })
-  assert.deepEqual(chat.errors, [])
+  assert.ok(chat.errors.length === 0, chat.errors.join("\n"))
   chat.isSettled = true
   chat.branches.push(tabs[0].client.getMessages())
 }
@@ -368,7 +386,7 @@ async function work() {
     const [seed, trace] = [nextSeed++, []]
     await runSequence(seed, trace).catch((error) => {
       failures++
-      console.log(`FAILED seed ${seed}:\n${trace.join("\n")}\n${error.message}`)
+      console.log(`FAILED seed ${seed}:\n${trace.join("\n")}\n${describe(error)}`)
     })
   }
 }
