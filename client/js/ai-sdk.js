@@ -44,6 +44,8 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   const { sendMessage, regenerate, stop } = chat;
   /** The number of the user's requests in flight. If two overlap, `chat.status` is ready when the first one ends. */
   let requestCount = 0;
+  /** The ID of the answer to the user's latest request. */
+  let requestedAnswerId = "";
   const isBusy = () => requestCount > 0 || chat.status === "submitted" || chat.status === "streaming";
   const storedIds = new Set();
   /** The IDs of the messages, responses and updates that this page has shown or requested. */
@@ -142,8 +144,24 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     if (!showsNewest || !needsResume) return;
     // A resume would clear the error of the unsent messages that follow, so the response is polled instead.
     if (loaded.lastMessage !== newest) return sleep(RETRY_DELAY_MS);
-    await chat.resumeStream();
+    await resume();
     if (chat.status === "error" && isStreaming(chat.messages.at(-1))) throw new Error("failed to resume the response");
+  }
+
+  /** Follow the newest response. Return early if the user sends a request, because a refusal requires a new load. */
+  async function resume() {
+    const answerId = requestedAnswerId;
+    const ended = chat.resumeStream().then(() => true);
+    while (requestedAnswerId === answerId && !signal.aborted) {
+      if (await Promise.race([ended, sleep(CHECK_INTERVAL_MS)])) return;
+    }
+  }
+
+  /** Disconnect from a resumed answer whose turn has started after the last load, so that its question is loaded. */
+  async function leaveUnloadedTurn() {
+    const last = chat.messages.at(-1);
+    if (requestCount > 0 || !isBusy() || !isStreaming(last)) return;
+    if (!storedIds.has(last.id) && last.id !== requestedAnswerId) await stop();
   }
 
   /** Return the messages of a failed request. They stay on the page, so that `regenerate()` can send them again. */
@@ -164,6 +182,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const answerId = chat.generateId();
     const body = { ...options?.body, knownIds: [...knownIds], answerId };
     knownIds.add(answerId);
+    requestedAnswerId = answerId;
     requestCount++;
     return send({ ...options, body }).finally(() => requestCount--);
   }
@@ -177,7 +196,11 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
       show(messages);
     },
   });
-  chat.sendMessage = (message, options) => submit((extended) => sendMessage(message, extended), options);
+  chat.sendMessage = (message, options) => {
+    // Version 7 would continue an earlier answer if that has an unsent approval, and the backend refuses to do so.
+    if (!message && chat.messages.at(-1)?.role === "user") return submit(regenerate, options);
+    return submit((extended) => sendMessage(message, extended), options);
+  };
   chat.regenerate = (options) => submit(regenerate, options);
   chat.stop = async () => {
     // The response's ID arrives with the headers of the request that has started it.
@@ -187,6 +210,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   };
   repeat(watch);
   repeat(load);
+  repeat(leaveUnloadedTurn);
   return () => {
     controller.abort();
     Object.assign(chat, { sendMessage, regenerate, stop });

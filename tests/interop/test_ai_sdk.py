@@ -67,6 +67,9 @@ def test_prompt_and_pages_agree_after_random_actions(application: dict[str, Any]
         "synced_page_keeps_local_change",
         "pages_follow_backend_updates",
         "stop_before_headers",
+        "stop_keeps_result_for_next_request",
+        "later_turn_between_history_and_resume",
+        "retry_after_refused_approval",
         "token_expires_during_direct_read",
     ],
 )

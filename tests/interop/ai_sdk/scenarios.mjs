@@ -121,6 +121,70 @@ const scenarios = {
     await eventually(() => assert.equal(statusOf(chat.messages), "stopped"))
   },
 
+  async stop_keeps_result_for_next_request() {
+    const page = new Page(newChat()).sync()
+    const { chat } = page
+    const storedCall = async () => (await storedMessages(chat.id))[1].parts.find((part) => part.toolCallId)
+    let stopped
+    chat.onToolCall = async ({ toolCall: { toolCallId } }) => {
+      await eventually(async () => assert.equal(statusOf(await storedMessages(chat.id)), "finished"))
+      chat.addToolOutput({ toolCallId, output: -7 })
+      stopped = chat.stop()
+    }
+    await chat.sendMessage({ text: "client_tool ends 0" })
+    await stopped
+    await eventually(() => assert.equal(statusOf(chat.messages), "finished"))
+    assert.equal(chat.lastMessage.parts.find((part) => part.toolCallId).output, -7)
+    assert.equal((await storedCall()).state, "input-available")
+    await chat.sendMessage({ text: "text ends 1" })
+    assert.equal((await storedCall()).output, -7)
+  },
+
+  async later_turn_between_history_and_resume() {
+    for (const clearsChat of [false, true]) {
+      for (const options of VARIANTS.map(newChat)) {
+        const sender = new Page(options)
+        await sender.chat.sendMessage({ text: "approved_tool ends 0" })
+        const page = new Page(options)
+        const { chat } = page
+        const { resumeStream } = chat
+        let sent
+        chat.resumeStream = async () => {
+          if (sent) return resumeStream()
+          sent = sender.chat.sendMessage({ text: "text hangs 1" })
+          await showsText(sender)
+          const resumed = resumeStream()
+          if (clearsChat) {
+            chat.messages = []
+            await chat.sendMessage({ text: "text ends 2" })
+          }
+          return resumed
+        }
+        page.sync()
+        const label = JSON.stringify({ ...options, clearsChat })
+        await eventually(() => assert.ok(chat.messages.map(textOf).includes("text hangs 1"), label))
+        await stopResponse(options.id, sender.chat.lastMessage)
+        page.close()
+      }
+    }
+  },
+
+  async retry_after_refused_approval() {
+    const page = new Page(newChat()).sync()
+    const { chat } = page
+    await chat.sendMessage({ text: "approved_tool ends 0" })
+    let reconnect
+    page.connected = new Promise((resolve) => (reconnect = resolve))
+    await (await new Page(newChat({ id: chat.id })).load()).chat.sendMessage({ text: "text ends 1" })
+    await chat.addToolApprovalResponse({ id: page.pendingApproval, approved: true })
+    await eventually(() => assert.equal(chat.status, "error"))
+    await chat.sendMessage({ text: "text ends 2" })
+    reconnect()
+    await eventually(() => assert.equal(chat.messages.length, 5))
+    await chat.sendMessage()
+    assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 2")
+  },
+
   async token_expires_during_direct_read() {
     tokens.ttlS = 1 // The server allows 10 more seconds for clock skew.
     const page = new Page(newChat({ transport: "direct" }))
