@@ -117,6 +117,8 @@ class Sequence {
         const stored = await storedMessages(page.chat.id)
         if (this.mode === "stock" || questionTexts(page.chat.messages).join() === questionTexts(stored).join()) return
         retries.pop()
+      } else if (this.mode === "stock" && page.hasContinuedEarlierMessage) {
+        retries.pop() // Each `sendMessage()` would name that message again.
       }
       count("retries")
       status = await attempt(this.pick(retries))
@@ -195,10 +197,16 @@ class Sequence {
   }
 
   async stop(tab) {
-    const { chat } = this.tabs[tab]
+    const page = this.tabs[tab]
+    const { chat } = page
     if (statusOf(chat.messages) === "streaming") count("stops")
-    if (this.mode !== "stock") await chat.stop()
-    else if (statusOf(chat.messages)) await stopResponse(chat.id, chat.lastMessage)
+    if (this.mode !== "stock") {
+      const { isReceiving } = page
+      await chat.stop()
+      if (isReceiving) page.stoppedId = chat.lastMessage?.metadata?.responseId
+    } else if (statusOf(chat.messages)) {
+      await stopResponse(chat.id, chat.lastMessage)
+    }
   }
 
   async approve(tab) {
@@ -218,7 +226,7 @@ class Sequence {
       if (statusOf(messages) === "streaming" && hangs) await stopResponse(id, messages.at(-1))
       assert.notEqual(statusOf(messages), "streaming")
       assert.ok(!this.tabs.some((page) => page.isBusy), "a page is still busy")
-      for (const page of current()) page.assertShows(messages)
+      for (const page of current()) page.assertShows(withUnsentResult(messages, page))
       await assertFreshLoadShows(this.options, messages)
       return messages
     })
@@ -251,6 +259,17 @@ class Sequence {
       assert.ok(removers.some(({ page }) => page.shownIds.has(question.id)), `${textOf(question)} was never shown`)
     }
   }
+}
+
+/** Add the result of a tool that a page ran just before its own stop. The page sends it with its next request. */
+function withUnsentResult(messages, page) {
+  const last = messages.at(-1)
+  if (statusOf(messages) !== "finished" || last.metadata.responseId !== page.stoppedId) return messages
+  const parts = last.parts.map((part) => {
+    const hasRun = part.type === "tool-client_tool" && page.executedCalls.includes(part.toolCallId)
+    return hasRun && part.state === "input-available" ? { ...part, state: "output-available", output: -7 } : part
+  })
+  return messages.with(-1, { ...last, parts })
 }
 
 /** Check that the model has received the page's messages in the page's order, with the stored answers. */
