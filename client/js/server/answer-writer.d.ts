@@ -1,6 +1,11 @@
 export type Generate = (signal: AbortSignal) => AsyncIterable<any> | Promise<AsyncIterable<any>>;
 export type AnswerFormat = {
     /**
+     * Returns the headers of an append, except for its sequence number.
+     * It receives the offset after the previous append, and the options for any request that it sends.
+     */
+    appendHeaders: (offset: string | undefined, options: import("./cluster.js").RequestOptions) => Promise<Record<string, string>>;
+    /**
      * The headers that select the lease in a heartbeat.
      */
     leaseHeaders: Record<string, string>;
@@ -24,6 +29,9 @@ export type AnswerFormat = {
  */
 /**
  * @typedef {object} AnswerFormat
+ * @property {(offset: string | undefined, options: import("./cluster.js").RequestOptions) =>
+ *   Promise<Record<string, string>>} appendHeaders Returns the headers of an append, except for its sequence number.
+ *   It receives the offset after the previous append, and the options for any request that it sends.
  * @property {Record<string, string>} leaseHeaders The headers that select the lease in a heartbeat.
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
  * @property {string} finishType The type of the chunk that marks an answer as complete.
@@ -31,36 +39,19 @@ export type AnswerFormat = {
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
  */
 /**
- * @param {number} epoch
- * @param {number} [sequence]
- * @returns {Record<string, string>}
- */
-export declare function producerHeaders(epoch: number, sequence?: number): Record<string, string>;
-/**
  * Return whether a rejection means that the answer has already ended.
  * @param {unknown} error
  */
 export declare function hasEnded(error: unknown): boolean;
-/**
- * End the answer of an epoch with one chunk, unless it has ended. The append uses the next epoch, which fences the
- * writer and its requests in flight. Of several such calls, the cluster stores only the first.
- * @param {import("./cluster.js").Cluster} cluster
- * @param {string} path
- * @param {number} epoch
- * @param {object} chunk
- * @param {import("./cluster.js").RequestOptions} [options]
- */
-export declare function interrupt(cluster: import("./cluster.js").Cluster, path: string, epoch: number, chunk: object, options?: import("./cluster.js").RequestOptions): Promise<void>;
 /** The writer of one answer. It sends heartbeats only during its calls, so the lease of an abandoned one expires. */
 export declare class AnswerWriter {
     #private;
     /**
      * @param {import("./cluster.js").Cluster} cluster
      * @param {string} path
-     * @param {number} epoch
      * @param {AnswerFormat} format
      */
-    constructor(cluster: import("./cluster.js").Cluster, path: string, epoch: number, format: AnswerFormat);
+    constructor(cluster: import("./cluster.js").Cluster, path: string, format: AnswerFormat);
     /**
      * Store chunks that precede the model's.
      * @param {unknown[]} chunks

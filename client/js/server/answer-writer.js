@@ -1,8 +1,6 @@
 // An idempotent producer that stores one model answer under a writer lease.
 import { ClusterError, sleep } from "./cluster.js";
 
-/** All answers use this producer ID, and differ in their stream or their epoch. */
-const PRODUCER_ID = "answer";
 /** A heartbeat also finds out that a silent answer was stopped. */
 const HEARTBEAT_INTERVAL_MS = 1000;
 /** A heartbeat that hangs is repeated in time, on another connection. */
@@ -23,22 +21,15 @@ const ENDED_CODES = [...STOPPED_CODES, "lease_expired", "not_found", "deleted"];
 
 /**
  * @typedef {object} AnswerFormat
+ * @property {(offset: string | undefined, options: import("./cluster.js").RequestOptions) =>
+ *   Promise<Record<string, string>>} appendHeaders Returns the headers of an append, except for its sequence number.
+ *   It receives the offset after the previous append, and the options for any request that it sends.
  * @property {Record<string, string>} leaseHeaders The headers that select the lease in a heartbeat.
  * @property {Record<string, string>} endHeaders The headers with which the last append ends the lease.
  * @property {string} finishType The type of the chunk that marks an answer as complete.
  * @property {(chunk: any) => string} serialize
  * @property {() => Promise<void>} storeFailure Ends the answer with an error.
  */
-
-/**
- * @param {number} epoch
- * @param {number} [sequence]
- * @returns {Record<string, string>}
- */
-export function producerHeaders(epoch, sequence) {
-  const headers = { "Producer-Id": PRODUCER_ID, "Producer-Epoch": String(epoch) };
-  return sequence === undefined ? headers : { ...headers, "Producer-Seq": String(sequence) };
-}
 
 /**
  * Return whether a rejection means that the answer has already ended.
@@ -48,31 +39,14 @@ export function hasEnded(error) {
   return error instanceof ClusterError && ENDED_CODES.includes(error.code);
 }
 
-/**
- * End the answer of an epoch with one chunk, unless it has ended. The append uses the next epoch, which fences the
- * writer and its requests in flight. Of several such calls, the cluster stores only the first.
- * @param {import("./cluster.js").Cluster} cluster
- * @param {string} path
- * @param {number} epoch
- * @param {object} chunk
- * @param {import("./cluster.js").RequestOptions} [options]
- */
-export async function interrupt(cluster, path, epoch, chunk, options = {}) {
-  const headers = { ...producerHeaders(epoch + 1, 0), ...options.headers };
-  try {
-    await cluster.request("POST", path, { ...options, headers, body: JSON.stringify(chunk) });
-  } catch (error) {
-    if (!hasEnded(error)) throw error;
-  }
-}
-
 /** The writer of one answer. It sends heartbeats only during its calls, so the lease of an abandoned one expires. */
 export class AnswerWriter {
   #cluster;
   #path;
-  #epoch;
   #format;
   #sequence = 0;
+  /** @type {string | undefined} */
+  #nextOffset;
   /** Aborted with the first error. That ends the model call and all requests. */
   #controller = new AbortController();
   /** @type {ClusterError | undefined} The rejection that has revealed the end of the answer. */
@@ -87,13 +61,11 @@ export class AnswerWriter {
   /**
    * @param {import("./cluster.js").Cluster} cluster
    * @param {string} path
-   * @param {number} epoch
    * @param {AnswerFormat} format
    */
-  constructor(cluster, path, epoch, format) {
+  constructor(cluster, path, format) {
     this.#cluster = cluster;
     this.#path = path;
-    this.#epoch = epoch;
     this.#format = format;
   }
 
@@ -129,7 +101,8 @@ export class AnswerWriter {
       }).finally(() => heartbeats.abort());
     } catch (error) {
       this.#controller.abort();
-      if (!this.#endedBy) await this.#format.storeFailure();
+      // If this fails, the expiry of the lease appends the same chunk.
+      if (!this.#endedBy) await this.#format.storeFailure().catch(() => {});
       if (!STOPPED_CODES.includes(this.#endedBy?.code ?? "")) throw error;
     }
   }
@@ -174,9 +147,12 @@ export class AnswerWriter {
    * @param {Record<string, string>} [extraHeaders]
    */
   async #append(texts, extraHeaders) {
-    const headers = { ...producerHeaders(this.#epoch, this.#sequence++), ...extraHeaders };
+    const { signal } = this.#controller;
+    const appendHeaders = await this.#format.appendHeaders(this.#nextOffset, { signal, timeoutMs: WRITE_TIMEOUT_MS });
+    const headers = { ...appendHeaders, "Producer-Seq": String(this.#sequence++), ...extraHeaders };
     const body = texts.length > 0 ? `[${texts.join(",")}]` : undefined;
-    await this.#send("POST", { headers, body, signal: this.#controller.signal });
+    const response = await this.#send("POST", { headers, body, signal });
+    this.#nextOffset = String(response.headers.get("stream-next-offset"));
   }
 
   /** @param {AbortSignal} signal */
@@ -197,11 +173,12 @@ export class AnswerWriter {
     // An acknowledged retry can be a duplicate, which renews nothing. So the time of the first attempt counts.
     const sentAtMs = performance.now();
     try {
-      await this.#cluster.request(method, this.#path, { ...options, timeoutMs: WRITE_TIMEOUT_MS });
+      const response = await this.#cluster.request(method, this.#path, { ...options, timeoutMs: WRITE_TIMEOUT_MS });
+      this.#renewedAtMs = Math.max(this.#renewedAtMs, sentAtMs);
+      return response;
     } catch (error) {
       if (hasEnded(error)) this.#endedBy ??= /** @type {ClusterError} */ (error);
       throw error;
     }
-    this.#renewedAtMs = Math.max(this.#renewedAtMs, sentAtMs);
   }
 }

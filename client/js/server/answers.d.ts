@@ -10,7 +10,7 @@ export type Generate = import("./answer-writer.js").Generate;
  * @param {{leaseSeconds?: number, readUrl?: string | URL}} [options] The answer fails `leaseSeconds` (by default 5)
  *   after the backend's last request. Pages read at `readUrl`, which defaults to the stream's URL.
  * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
- *   headers: Cluster["headers"], createIfMissing: false}}>}
+ *   headers: Record<string, string | (() => Promise<string>)>, createIfMissing: false}}>}
  * @throws {ClusterError} The stream was not created, for example because it exists or a quota is exhausted.
  */
 export declare function protectAnswer(cluster: Cluster, path: string, generate: Generate, { leaseSeconds, readUrl }?: {
@@ -21,7 +21,7 @@ export declare function protectAnswer(cluster: Cluster, path: string, generate: 
     stream: {
         writeUrl: string;
         readUrl?: string | URL;
-        headers: Cluster["headers"];
+        headers: Record<string, string | (() => Promise<string>)>;
         createIfMissing: false;
     };
 }>;

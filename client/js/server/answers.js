@@ -1,6 +1,6 @@
 // Fault-tolerant options for the server helpers of the official AI SDK and TanStack AI transports.
-import { AnswerWriter, hasEnded, interrupt, producerHeaders } from "./answer-writer.js";
-import { ClusterError, sleep } from "./cluster.js";
+import { AnswerWriter, hasEnded } from "./answer-writer.js";
+import { ClusterError, createJsonStream } from "./cluster.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./answer-writer.js").Generate} Generate */
@@ -12,7 +12,12 @@ const ERROR_TEXT = "The answer was interrupted.";
 const ERROR_CHUNK = { type: "error", errorText: ERROR_TEXT };
 const RUN_ERROR = { type: "RUN_ERROR", message: ERROR_TEXT };
 const JSON_HEADERS = { "Content-Type": "application/json" };
-const CLOSE_HEADERS = { "Stream-Closed": "true" };
+/** All requests that close an AI SDK answer are one batch. The cluster stores the first, and accepts the others. */
+const CLOSE_HEADERS = { "Stream-Closed": "true", "Producer-Id": "end", "Producer-Epoch": "0", "Producer-Seq": "0" };
+/** All runs of a chat use this producer ID, and differ in their epoch. */
+const RUN_PRODUCER_ID = "answer";
+/** No stream ever ends at this offset. */
+const IMPOSSIBLE_OFFSET = "0000000000000000_9999999999999999";
 /** A run raises the epoch by a random step below this, so that concurrent runs do not share a producer. */
 const MAX_EPOCH_STEP = 2 ** 28;
 
@@ -26,28 +31,38 @@ const MAX_EPOCH_STEP = 2 ** 28;
  * @param {{leaseSeconds?: number, readUrl?: string | URL}} [options] The answer fails `leaseSeconds` (by default 5)
  *   after the backend's last request. Pages read at `readUrl`, which defaults to the stream's URL.
  * @returns {Promise<{source: AsyncIterable<never>, stream: {writeUrl: string, readUrl?: string | URL,
- *   headers: Cluster["headers"], createIfMissing: false}}>}
+ *   headers: Record<string, string | (() => Promise<string>)>, createIfMissing: false}}>}
  * @throws {ClusterError} The stream was not created, for example because it exists or a quota is exhausted.
  */
 export async function protectAnswer(cluster, path, generate, { leaseSeconds = DEFAULT_LEASE_SECONDS, readUrl } = {}) {
+  const writerId = crypto.randomUUID();
   const headers = {
     ...JSON_HEADERS,
     ...durationHeaders(leaseSeconds),
     "Stream-Lease-Final-Message": JSON.stringify(ERROR_CHUNK),
     // A retry of this request matches the existing stream, but a second answer with the same path does not.
-    "Stream-Metadata": JSON.stringify({ writer: crypto.randomUUID() }),
+    "Stream-Metadata": JSON.stringify({ writer: writerId }),
   };
   await cluster.request("PUT", path, { headers });
-  const writer = new AnswerWriter(cluster, path, 0, {
+  const writer = new AnswerWriter(cluster, path, {
+    // The expected offset keeps the appends out of a stream that has replaced this one.
+    appendHeaders: async (offset, options) => ({
+      "Producer-Id": writerId,
+      "Producer-Epoch": "0",
+      "Stream-Expected-Offset": offset ?? (await findOwnTail(cluster, path, writerId, options)),
+    }),
     leaseHeaders: {},
     endHeaders: CLOSE_HEADERS,
     finishType: "finish",
     serialize: (chunk) => JSON.stringify(chunk),
-    storeFailure: () => closeWithError(cluster, path, leaseSeconds),
+    storeFailure: () => closeWithError(cluster, path, writerId),
   });
+  // The helper closes the stream when its source ends, which would make a partial answer look complete. With these
+  // headers, its request succeeds only as a duplicate of the append that has closed the stream.
+  const helperHeaders = { ...cluster.headers, ...CLOSE_HEADERS, "Stream-Expected-Offset": IMPOSSIBLE_OFFSET };
   const writeUrl = cluster.urlOf(path);
   const source = writer.toSource(generate);
-  return { source, stream: { writeUrl, readUrl, headers: cluster.headers, createIfMissing: false } };
+  return { source, stream: { writeUrl, readUrl, headers: helperHeaders, createIfMissing: false } };
 }
 
 /**
@@ -58,7 +73,7 @@ export async function protectAnswer(cluster, path, generate, { leaseSeconds = DE
  * @throws {ClusterError} The answer may still be running.
  */
 export async function stopAnswer(cluster, path) {
-  await interrupt(cluster, path, 0, { type: "abort" }, { headers: CLOSE_HEADERS });
+  await appendLastChunk(cluster, path, { type: "abort" }, CLOSE_HEADERS);
 }
 
 /**
@@ -76,23 +91,20 @@ export async function stopAnswer(cluster, path) {
  */
 export async function protectChatRun(cluster, path, generate, { leaseSeconds = DEFAULT_LEASE_SECONDS } = {}) {
   const acquireHeaders = { ...durationHeaders(leaseSeconds), "Stream-Lease": "acquire" };
-  await cluster.request("PUT", path, { headers: JSON_HEADERS }).catch((error) => {
-    // The application may have created the chat with a TTL.
-    if (error.code !== "config_mismatch") throw error;
-  });
+  await createJsonStream(cluster, path);
   const previousEpoch = await findEpoch(cluster, path);
-  await stopEpoch(cluster, path, previousEpoch);
+  await stopRun(cluster, path, previousEpoch);
   const epoch = previousEpoch + 2 + Math.floor(Math.random() * MAX_EPOCH_STEP);
   const leaseHeaders = producerHeaders(epoch);
   const headers = { ...leaseHeaders, ...acquireHeaders };
   await cluster.request("PATCH", path, { headers, body: JSON.stringify(RUN_ERROR) });
-  const writer = new AnswerWriter(cluster, path, epoch, {
+  const writer = new AnswerWriter(cluster, path, {
+    appendHeaders: async () => leaseHeaders,
     leaseHeaders,
     endHeaders: { "Stream-Lease": "release" },
     finishType: "RUN_FINISHED",
     serialize: serializeEvent,
-    // If this attempt fails, the expiry of the lease appends the same event.
-    storeFailure: () => interrupt(cluster, path, epoch, RUN_ERROR, { timeoutMs: 0 }).catch(() => {}),
+    storeFailure: () => endRun(cluster, path, epoch, () => RUN_ERROR),
   });
 
   /** @type {typeof fetch} Receives the helper's appends of `newMessages`. */
@@ -119,7 +131,7 @@ export async function protectChatRun(cluster, path, generate, { leaseSeconds = D
  * @throws {ClusterError} The run may still be in flight.
  */
 export async function stopChatRun(cluster, path) {
-  await stopEpoch(cluster, path, await findEpoch(cluster, path));
+  await stopRun(cluster, path, await findEpoch(cluster, path));
 }
 
 /**
@@ -139,20 +151,51 @@ function durationHeaders(leaseSeconds) {
 }
 
 /**
- * Close a failed answer with an error. If the cluster rejects that, outlast the lease: the official helper closes the
- * stream when its source ends, which would end the lease without its final message.
+ * End an answer with one chunk, unless it has ended.
  * @param {Cluster} cluster
  * @param {string} path
- * @param {number} leaseSeconds
+ * @param {object} chunk
+ * @param {Record<string, string>} headers They must fence the writer, and make the append idempotent.
  */
-async function closeWithError(cluster, path, leaseSeconds) {
-  for (let waitedSeconds = 0; waitedSeconds < 3 * leaseSeconds; waitedSeconds++) {
-    try {
-      return await interrupt(cluster, path, 0, ERROR_CHUNK, { headers: CLOSE_HEADERS, timeoutMs: Infinity });
-    } catch {
-      await sleep(1000);
-    }
+async function appendLastChunk(cluster, path, chunk, headers) {
+  await cluster.request("POST", path, { headers, body: JSON.stringify(chunk) }).catch(ignoreIfEnded);
+}
+
+/** @param {unknown} error */
+function ignoreIfEnded(error) {
+  if (!hasEnded(error)) throw error;
+}
+
+/**
+ * Return the tail offset of an answer's stream. Throw a `ClusterError` if another answer has replaced the stream.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {string} writerId
+ * @param {import("./cluster.js").RequestOptions} [options]
+ */
+async function findOwnTail(cluster, path, writerId, options) {
+  const { headers } = await cluster.request("HEAD", path, options);
+  // The application may have replaced the metadata.
+  const { writer = writerId } = JSON.parse(headers.get("stream-metadata") ?? "{}");
+  if (writer !== writerId) {
+    throw new ClusterError(`the answer "${path}" was deleted and replaced`, { status: 404, code: "deleted" });
   }
+  return String(headers.get("stream-next-offset"));
+}
+
+/**
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {string} writerId
+ */
+async function closeWithError(cluster, path, writerId) {
+  const offset = await findOwnTail(cluster, path, writerId);
+  await appendLastChunk(cluster, path, ERROR_CHUNK, { ...CLOSE_HEADERS, "Stream-Expected-Offset": offset });
+}
+
+/** @param {number} epoch */
+function producerHeaders(epoch) {
+  return { "Producer-Id": RUN_PRODUCER_ID, "Producer-Epoch": String(epoch) };
 }
 
 /**
@@ -173,27 +216,39 @@ function findEpoch(cluster, path) {
   return renewLease(cluster, path, 0).then(
     () => 0,
     (error) => {
-      if (!hasEnded(error)) throw error;
+      ignoreIfEnded(error);
       return Number(error.headers.get("producer-epoch"));
     },
   );
 }
 
 /**
- * Stop the run of an epoch if it still holds its lease.
+ * End the run of an epoch with one event, if it still holds its lease. The append uses the next epoch, which fences the
+ * writer and its requests in flight. Of several such calls, the cluster stores only the first.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {number} epoch
+ * @param {() => object | Promise<object>} createEvent
+ */
+async function endRun(cluster, path, epoch, createEvent) {
+  try {
+    await renewLease(cluster, path, epoch);
+    await appendLastChunk(cluster, path, await createEvent(), { ...producerHeaders(epoch + 1), "Producer-Seq": "0" });
+  } catch (error) {
+    ignoreIfEnded(error);
+  }
+}
+
+/**
  * @param {Cluster} cluster
  * @param {string} path
  * @param {number} epoch
  */
-async function stopEpoch(cluster, path, epoch) {
-  try {
-    await renewLease(cluster, path, epoch);
+function stopRun(cluster, path, epoch) {
+  return endRun(cluster, path, epoch, async () => {
     const runId = await findRunId(cluster, path);
-    const event = { type: "RUN_FINISHED", runId, finishReason: "stop", outcome: { type: "cancelled" } };
-    await interrupt(cluster, path, epoch, event);
-  } catch (error) {
-    if (!hasEnded(error)) throw error;
-  }
+    return { type: "RUN_FINISHED", runId, finishReason: "stop", outcome: { type: "cancelled" } };
+  });
 }
 
 /**

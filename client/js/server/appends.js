@@ -1,7 +1,8 @@
 // The messages of one append, and their dead letters. Checksums and letters have the formats of the Python worker.
-import { ClusterError } from "./cluster.js";
+import { ClusterError, createJsonStream } from "./cluster.js";
+import { encodeBase64, encodeHex, encodeUtf8 } from "./encoding.js";
 
-const [QUOTE, BACKSLASH, COMMA, OPEN_ARRAY, CLOSE_ARRAY, OPEN_OBJECT, CLOSE_OBJECT] = encode('"\\,[]{}');
+const [QUOTE, BACKSLASH, COMMA, OPEN_ARRAY, CLOSE_ARRAY, OPEN_OBJECT, CLOSE_OBJECT] = encodeUtf8('"\\,[]{}');
 /** The whitespace of JSON has this or a lower value. */
 const SPACE = 0x20;
 const CRC_TABLE = Int32Array.from({ length: 256 }, (_, byte) => {
@@ -28,7 +29,7 @@ export class Append {
     this.offset = String(headers.get("stream-start-offset"));
     this.nextOffset = String(headers.get("stream-next-offset"));
     /** A nonzero value that identifies the content, which compaction can change. */
-    this.checksum = crc32([encode(this.nextOffset), body]) >>> 1 || 1;
+    this.checksum = crc32([encodeUtf8(this.nextOffset), body]) >>> 1 || 1;
   }
 
   get messageCount() {
@@ -60,7 +61,7 @@ export class Append {
       const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(message);
       return { data: this.#separators ? `[${text}]` : text };
     } catch {
-      return { data_base64: btoa(Array.from(message, (byte) => String.fromCharCode(byte)).join("")) };
+      return { data_base64: encodeBase64(message) };
     }
   }
 }
@@ -77,19 +78,13 @@ export async function writeDeadLetter(cluster, path, append, checkpoint, options
   const id = `${append.nextOffset}:${checkpoint.processed}:${checkpoint.checksum}`;
   // Tenants can read their dead letters, and an error's message may contain secrets. Keep only its name.
   const letter = { id, attempts: checkpoint.failures, error: checkpoint.error.split(/[:;]/)[0] };
-  const digest = new Uint8Array(await crypto.subtle.digest("SHA-256", encode(id)));
-  const producerId = Array.from(digest, (byte) => byte.toString(16).padStart(2, "0")).join("");
-  const headers = { "Producer-Id": producerId, "Producer-Epoch": "0", "Producer-Seq": "0" };
+  const digest = new Uint8Array(await crypto.subtle.digest("SHA-256", encodeUtf8(id)));
+  const headers = { "Producer-Id": encodeHex(digest), "Producer-Epoch": "0", "Producer-Seq": "0" };
   /** @param {object} fields */
   const appendOnce = (fields) =>
     cluster.request("POST", path, { ...options, headers, body: JSON.stringify([{ ...letter, ...fields }]) });
 
-  try {
-    await cluster.request("PUT", path, { ...options, headers: { "Content-Type": "application/json" } });
-  } catch (error) {
-    // An operator may have created the stream with an expiry.
-    if (!(error instanceof ClusterError && error.code === "config_mismatch")) throw error;
-  }
+  await createJsonStream(cluster, path, options);
   try {
     await appendOnce(append.toLetterData(checkpoint.processed));
   } catch (error) {
@@ -129,9 +124,4 @@ function crc32(parts) {
     }
   }
   return ~crc;
-}
-
-/** @param {string} text */
-function encode(text) {
-  return new TextEncoder().encode(text);
 }

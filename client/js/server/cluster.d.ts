@@ -103,7 +103,8 @@ export declare class Cluster {
      */
     get headers(): Record<string, () => Promise<string>>;
     /**
-     * Send an idempotent request. It is repeated after a broken connection and after the statuses 408, 429 and 5xx.
+     * Send a request, and repeat it after a broken connection and after the statuses 408, 429 and 5xx. An append can
+     * therefore be stored twice, unless it has producer headers.
      * @param {string} method
      * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
      * @param {RequestOptions} [options]
@@ -125,6 +126,13 @@ export declare class Cluster {
      */
     deleteTenant(tenant: string): Promise<void>;
 }
+/**
+ * Create a JSON stream unless it exists. An existing stream may have other settings, such as a TTL.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {RequestOptions} [options]
+ */
+export declare function createJsonStream(cluster: Cluster, path: string, options?: RequestOptions): Promise<void>;
 /**
  * Wait for a time, or throw the signal's reason.
  * @param {number} delayMs

@@ -1,13 +1,13 @@
 // A backend's connection to the cluster: its URL, its credentials, and requests with retries.
 import { encodePath, tenantPrefix } from "./paths.js";
-import { mint } from "./tokens.js";
+import { BACKEND_SUBJECT, mintBackendToken } from "./tokens.js";
 
 const REQUEST_TIMEOUT_MS = 30_000;
 const ATTEMPT_TIMEOUT_MS = 10_000;
+/** The server may wait 11.5 seconds for the clocks of the issuers before it stores a logout. */
+const LOGOUT_ATTEMPT_TIMEOUT_MS = 20_000;
 const MIN_BACKOFF_MS = 50;
 const MAX_BACKOFF_MS = 1000;
-/** The subject of the tokens that the backend mints for itself. It owns the backend's subscriptions. */
-const BACKEND_SUBJECT = "durable-streams-backend";
 /** The backend replaces its own token at this age, which is half of the token's lifetime. */
 const TOKEN_RENEWAL_MS = 1_800_000;
 
@@ -96,7 +96,8 @@ export class Cluster {
   }
 
   /**
-   * Send an idempotent request. It is repeated after a broken connection and after the statuses 408, 429 and 5xx.
+   * Send a request, and repeat it after a broken connection and after the statuses 408, 429 and 5xx. An append can
+   * therefore be stored twice, unless it has producer headers.
    * @param {string} method
    * @param {string | URL} target A path under the stream root, without percent-encoding, or a `URL` object.
    * @param {RequestOptions} [options]
@@ -132,7 +133,7 @@ export class Cluster {
     if (subject === BACKEND_SUBJECT) throw new TypeError(`cannot log out "${subject}": the backend uses this name`);
     // The clock counts whole milliseconds, and a token from the current one must be revoked too.
     const body = JSON.stringify({ subject, issued_before: (Date.now() + 1) / 1000 });
-    await this.request("POST", "__ds/revoke-tokens", { body });
+    await this.request("POST", "__ds/revoke-tokens", { body, attemptTimeoutMs: LOGOUT_ATTEMPT_TIMEOUT_MS });
   }
 
   /**
@@ -155,8 +156,7 @@ export class Cluster {
     const { token, signingKey } = this.#options;
     if (token || !signingKey) return typeof token === "function" ? token() : token;
     if (!this.#ownToken || Date.now() >= this.#ownToken.renewAtMs) {
-      const value = mint(signingKey, { all: "*", allow: ["revoke"], subject: BACKEND_SUBJECT });
-      this.#ownToken = { value, renewAtMs: Date.now() + TOKEN_RENEWAL_MS };
+      this.#ownToken = { value: mintBackendToken(signingKey), renewAtMs: Date.now() + TOKEN_RENEWAL_MS };
     }
     return this.#ownToken.value;
   }
@@ -197,6 +197,20 @@ export class Cluster {
     const message = `${operation} failed with status ${response.status}: ${details?.message ?? response.statusText}`;
     const code = details?.code ?? "http_error";
     throw new ClusterError(message, { status: response.status, code, headers: response.headers, details });
+  }
+}
+
+/**
+ * Create a JSON stream unless it exists. An existing stream may have other settings, such as a TTL.
+ * @param {Cluster} cluster
+ * @param {string} path
+ * @param {RequestOptions} [options]
+ */
+export async function createJsonStream(cluster, path, options) {
+  try {
+    await cluster.request("PUT", path, { ...options, headers: { "Content-Type": "application/json" } });
+  } catch (error) {
+    if (!(error instanceof ClusterError && error.code === "config_mismatch")) throw error;
   }
 }
 

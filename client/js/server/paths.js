@@ -1,4 +1,5 @@
 // Stream paths. The rules are those of the Python SDK's `paths` module.
+import { encodeHex, encodeUtf8 } from "./encoding.js";
 
 const ESCAPE_PREFIX = "hex~";
 const SPECIAL_CHARACTER = /[/*\x00-\x1f\x7f\p{Surrogate}]|%2[Aa]/u;
@@ -23,8 +24,7 @@ export function tenantPrefix(tenant) {
  */
 function escapeSegment(name) {
   if (!name.startsWith(ESCAPE_PREFIX) && !SPECIAL_CHARACTER.test(name) && ![".", "..", "-"].includes(name)) return name;
-  const bytes = [...name].flatMap(encodeCharacter);
-  return ESCAPE_PREFIX + bytes.map((byte) => byte.toString(16).padStart(2, "0")).join("");
+  return ESCAPE_PREFIX + encodeHex([...name].flatMap(encodeCharacter));
 }
 
 /**
@@ -32,7 +32,7 @@ function escapeSegment(name) {
  * @param {string} character
  */
 function encodeCharacter(character) {
-  if (!/\p{Surrogate}/u.test(character)) return [...new TextEncoder().encode(character)];
+  if (!/\p{Surrogate}/u.test(character)) return [...encodeUtf8(character)];
   const code = character.charCodeAt(0);
   return [0xe0 | (code >> 12), 0x80 | ((code >> 6) & 0x3f), 0x80 | (code & 0x3f)];
 }

@@ -1,3 +1,5 @@
+/** The subject of the tokens that the backend mints for itself. It owns the backend's subscriptions. */
+export declare const BACKEND_SUBJECT = "durable-streams-backend";
 export type Paths = string | string[];
 export type Grants = {
     /**
@@ -69,6 +71,12 @@ export type Grants = {
  * @param {string} key The first entry of `signing.keys` in the cluster's auth file.
  * @param {Grants} grants
  * @returns {Promise<string>} The encoded JWT.
- * @throws {TypeError} The key is too short, the lifetime is not positive, there is no scope, or a scope is invalid.
+ * @throws {TypeError} The key is too short, the lifetime is not positive, there is no scope, a scope is invalid, or the
+ *   subject is `durable-streams-backend`.
  */
-export declare function mint(key: string, { allow, subject, ttlSeconds, ...pathsByOperation }: Grants): Promise<string>;
+export declare function mint(key: string, grants: Grants): Promise<string>;
+/**
+ * Create the token that a backend uses for its own requests.
+ * @param {string} key
+ */
+export declare function mintBackendToken(key: string): Promise<string>;

@@ -1,6 +1,9 @@
 // Offline minting of access tokens. The claims are those of the Python SDK's `tokens.mint`.
+import { encodeBase64Url, encodeUtf8 } from "./encoding.js";
 import { encodePath } from "./paths.js";
 
+/** The subject of the tokens that the backend mints for itself. It owns the backend's subscriptions. */
+export const BACKEND_SUBJECT = "durable-streams-backend";
 const ISSUER = "durable-streams";
 const MIN_KEY_LENGTH = 32;
 const OPERATIONS = ["read", "append", "create", "delete", "list", "subscribe", "wake", "all"];
@@ -32,9 +35,29 @@ const PATHLESS_SCOPES = ["admin", "proxy", "revoke", "delegate"];
  * @param {string} key The first entry of `signing.keys` in the cluster's auth file.
  * @param {Grants} grants
  * @returns {Promise<string>} The encoded JWT.
- * @throws {TypeError} The key is too short, the lifetime is not positive, there is no scope, or a scope is invalid.
+ * @throws {TypeError} The key is too short, the lifetime is not positive, there is no scope, a scope is invalid, or the
+ *   subject is `durable-streams-backend`.
  */
-export async function mint(key, { allow = [], subject = "", ttlSeconds = 3600, ...pathsByOperation }) {
+export async function mint(key, grants) {
+  if (grants.subject === BACKEND_SUBJECT) {
+    throw new TypeError(`the subject "${BACKEND_SUBJECT}" is reserved for the backend; give the user another one`);
+  }
+  return createToken(key, grants);
+}
+
+/**
+ * Create the token that a backend uses for its own requests.
+ * @param {string} key
+ */
+export function mintBackendToken(key) {
+  return createToken(key, { all: "*", allow: ["revoke"], subject: BACKEND_SUBJECT });
+}
+
+/**
+ * @param {string} key
+ * @param {Grants} grants
+ */
+async function createToken(key, { allow = [], subject = "", ttlSeconds = 3600, ...pathsByOperation }) {
   if (typeof key !== "string" || key.length < MIN_KEY_LENGTH) {
     throw new TypeError(`the signing key must be a string of at least ${MIN_KEY_LENGTH} characters`);
   }
@@ -55,10 +78,9 @@ export async function mint(key, { allow = [], subject = "", ttlSeconds = 3600, .
   // The fraction of a second tells a token from before a revocation from one that is minted right after it.
   if (subject) Object.assign(claims, { sub: subject, iat: nowSeconds });
   const signingInput = `${encodeSegment({ alg: "HS256", typ: "JWT" })}.${encodeSegment(claims)}`;
-  const encoder = new TextEncoder();
   const algorithm = { name: "HMAC", hash: "SHA-256" };
-  const hmacKey = await crypto.subtle.importKey("raw", encoder.encode(key), algorithm, false, ["sign"]);
-  const signature = await crypto.subtle.sign(algorithm, hmacKey, encoder.encode(signingInput));
+  const hmacKey = await crypto.subtle.importKey("raw", encodeUtf8(key), algorithm, false, ["sign"]);
+  const signature = await crypto.subtle.sign(algorithm, hmacKey, encodeUtf8(signingInput));
   return `${signingInput}.${encodeBase64Url(new Uint8Array(signature))}`;
 }
 
@@ -97,11 +119,5 @@ function encodeScopePath(path) {
 
 /** @param {object} value */
 function encodeSegment(value) {
-  return encodeBase64Url(new TextEncoder().encode(JSON.stringify(value)));
-}
-
-/** @param {Uint8Array} bytes */
-function encodeBase64Url(bytes) {
-  const binary = Array.from(bytes, (byte) => String.fromCharCode(byte)).join("");
-  return btoa(binary).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
+  return encodeBase64Url(encodeUtf8(JSON.stringify(value)));
 }

@@ -1,5 +1,6 @@
 // Verification and processing of the webhook requests that subscriptions send (PROTOCOL 7.1).
 import { Claim, REQUEST_TIMEOUT_MS, resolveOptions } from "./claim.js";
+import { decodeBase64Url } from "./encoding.js";
 
 const SIGNATURE = /^t=([0-9]{1,12}),kid=([^,]+),ed25519=([A-Za-z0-9_-]{86})$/;
 /** The maximum difference between a signature's timestamp and the local clock. It limits replay attacks. */
@@ -89,7 +90,7 @@ export class WebhookReceiver {
     const key = await this.#getKey(keyId);
     const body = await readBody(request);
     const signed = await new Blob([`${timestamp}.`, body]).arrayBuffer();
-    if (!(await crypto.subtle.verify("Ed25519", key, decodeBase64url(signature), signed))) {
+    if (!(await crypto.subtle.verify("Ed25519", key, decodeBase64Url(signature), signed))) {
       throw new WebhookVerificationError("invalid webhook signature");
     }
     const wake = JSON.parse(await body.text());
@@ -120,7 +121,7 @@ export class WebhookReceiver {
     const response = await this.#cluster.request("GET", "__ds/jwks.json", { timeoutMs: REQUEST_TIMEOUT_MS });
     const keys = new Map();
     for (const { kid, x } of (await response.json()).keys) {
-      keys.set(kid, await crypto.subtle.importKey("raw", decodeBase64url(x), "Ed25519", false, ["verify"]));
+      keys.set(kid, await crypto.subtle.importKey("raw", decodeBase64Url(x), "Ed25519", false, ["verify"]));
     }
     this.#keys = keys;
   }
@@ -145,9 +146,4 @@ async function readBody(request) {
     chunks.push(value);
   }
   return new Blob(chunks);
-}
-
-/** @param {string} text */
-function decodeBase64url(text) {
-  return Uint8Array.from(atob(text.replaceAll("-", "+").replaceAll("_", "/")), (character) => character.charCodeAt(0));
 }

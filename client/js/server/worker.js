@@ -1,6 +1,6 @@
 // Subscriptions, and the worker that claims their work (PROTOCOL 6, 7.2).
 import { Claim, PAUSE_MS, REQUEST_TIMEOUT_MS, resolveOptions, subscriptionUrl } from "./claim.js";
-import { ClusterError, sleep } from "./cluster.js";
+import { ClusterError, createJsonStream, sleep } from "./cluster.js";
 
 /** An idle worker checks for work after this time without a response from the wake stream. */
 const POLL_INTERVAL_MS = 30_000;
@@ -32,7 +32,7 @@ export async function createSubscription(cluster, id, options) {
     : { type: "pull-wake", wake_stream: wakeStream };
   if (!webhook) {
     try {
-      await cluster.request("PUT", wakeStream, { headers: { "Content-Type": "application/json" } });
+      await createJsonStream(cluster, wakeStream);
     } catch (error) {
       // The `wake` scope suffices for a stream that someone else has created.
       if (!(error instanceof ClusterError && error.status === 403)) throw error;

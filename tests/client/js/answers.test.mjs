@@ -5,6 +5,7 @@ import { toDurableStreamResponse } from "@durable-streams/aisdk-transport";
 import { toDurableChatSessionResponse } from "@durable-streams/tanstack-ai-transport";
 import {
   Cluster,
+  createSubscription,
   mint,
   protectAnswer,
   protectChatRun,
@@ -182,6 +183,41 @@ for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answe
       await ended;
     });
 
+    const LATE_STEPS = {
+      "sends a chunk": () => [{ ...delta, delta: "Old" }],
+      finishes: () => [finish],
+      fails: () => assert.fail("the model has failed"),
+    };
+    for (const [step, takeStep] of Object.entries(LATE_STEPS)) {
+      it(`keeps a new answer exact if a deleted answer with its path ${step}`, async () => {
+        const path = newPath();
+        const replaced = signalOnce();
+        async function* generateOld() {
+          yield start;
+          await replaced.promise;
+          yield* takeStep();
+        }
+        // The deleted run gets the higher epoch, so that the new run does not fence it.
+        if (name === "TanStack AI") {
+          const headers = { "Producer-Id": "answer", "Producer-Epoch": String(2 ** 40), "Producer-Seq": "0" };
+          await cluster.request("PUT", path, { body: "[]" });
+          await cluster.request("POST", path, { headers, body: "{}" });
+        }
+        let oldAnswer;
+        await answer(cluster, path, generateOld, { waitUntil: (task) => (oldAnswer = task) });
+        await readAnswer(path, name === "TanStack AI" ? 2 : 1);
+        await cluster.request("DELETE", path);
+        await answer(cluster, path, async function* () {
+          yield start;
+          await readAnswer(path);
+          replaced.notify();
+          await oldAnswer;
+          yield* [delta, finish];
+        });
+        assert.deepEqual(await readAnswer(path), [start, delta, finish]);
+      });
+    }
+
     it("never mixes two answers with one path", async () => {
       const path = newPath();
       const { ended } = await startSilentAnswer(cluster, path);
@@ -199,7 +235,59 @@ for (const [name, { start, delta, finish, error, stopped, echoCount, stop, answe
   });
 }
 
+it("lets the official AI SDK helper report the final offset", async () => {
+  const path = newPath();
+  const response = await FORMATS["AI SDK"].answer(cluster, path, async function* () {
+    yield { type: "finish" };
+  });
+  const head = await cluster.request("HEAD", path);
+  assert.equal((await response.json()).finalOffset, head.headers.get("stream-next-offset"));
+});
+
+it("lets the official AI SDK helper succeed after a stop", async () => {
+  const path = newPath();
+  await FORMATS["AI SDK"].answer(cluster, path, async function* () {
+    await stopAnswer(cluster, path);
+    yield { type: "start" };
+  });
+  assert.deepEqual(await read(path), [{ type: "abort" }]);
+});
+
+it("keeps the first chunk of a deleted AI SDK answer out of the next one", async () => {
+  const path = newPath();
+  const chunks = async function* (id) {
+    yield { type: "start", id };
+  };
+  const deleted = await protectAnswer(cluster, path, () => chunks("old"));
+  await cluster.request("DELETE", path);
+  const next = await protectAnswer(cluster, path, () => chunks("new"));
+  await assert.rejects(toDurableStreamResponse({ ...deleted, mode: "await" }), { code: "deleted" });
+  await toDurableStreamResponse({ ...next, mode: "await" });
+  assert.deepEqual(await read(path), [{ type: "start", id: "new" }]);
+});
+
+it("creates a subscription whose wake stream has a TTL", async () => {
+  await cluster.request("PUT", "wakes/expiring", { headers: { "Stream-TTL": "600" }, body: "[]" });
+  await createSubscription(cluster, "expiring", { pattern: "jobs/*" });
+});
+
 describe("Cluster", () => {
+  it("mints no token that would share the backend's identity and outlast a logout", async () => {
+    await assert.rejects(mint(signingKey, { read: "a", subject: "durable-streams-backend" }), /reserved/);
+  });
+
+  it("waits for the longest logout of the server", async (context) => {
+    context.mock.timers.enable({ apis: ["setTimeout"] });
+    let wasAborted;
+    async function respondLate(_target, { signal }) {
+      context.mock.timers.tick(11_500);
+      wasAborted = signal.aborted;
+      return new Response(null, { status: 204 });
+    }
+    await connectThrough(respondLate).logout("ann");
+    assert.equal(wasAborted, false);
+  });
+
   it("deletes a tenant with several pages of streams and a Yjs document, and no other tenant", async () => {
     const kept = newPath("al");
     const document = new URL("/v1/yjs/tenants/docs/alice/plan", url);
