@@ -42,11 +42,14 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   const controller = new AbortController();
   const { signal } = controller;
   const { sendMessage, regenerate, stop } = chat;
-  /** The number of the user's requests in flight. If two overlap, `chat.status` is ready when the first one ends. */
-  let requestCount = 0;
+  /**
+   * Whether the user's latest request is in flight. If two overlap, `chat.status` is ready when the first one ends.
+   * An earlier request does not count, because a refusal of the latest one requires a load.
+   */
+  let isRequesting = false;
   /** The ID of the answer to the user's latest request. */
   let requestedAnswerId = "";
-  const isBusy = () => requestCount > 0 || chat.status === "submitted" || chat.status === "streaming";
+  const isBusy = () => isRequesting || chat.status === "submitted" || chat.status === "streaming";
   const storedIds = new Set();
   /** The IDs of the messages, responses and updates that this page has shown or requested. */
   const knownIds = new Set();
@@ -160,7 +163,7 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
   /** Disconnect from a resumed answer whose turn has started after the last load, so that its question is loaded. */
   async function leaveUnloadedTurn() {
     const last = chat.messages.at(-1);
-    if (requestCount > 0 || !isBusy() || !isStreaming(last)) return;
+    if (isRequesting || !isBusy() || !isStreaming(last)) return;
     if (!storedIds.has(last.id) && last.id !== requestedAnswerId) await stop();
   }
 
@@ -183,8 +186,10 @@ export function syncChat(chat, { api = "/api/chat", fetch = globalThis.fetch, on
     const body = { ...options?.body, knownIds: [...knownIds], answerId };
     knownIds.add(answerId);
     requestedAnswerId = answerId;
-    requestCount++;
-    return send({ ...options, body }).finally(() => requestCount--);
+    isRequesting = true;
+    return send({ ...options, body }).finally(() => {
+      if (requestedAnswerId === answerId) isRequesting = false;
+    });
   }
 
   // `setMessages` assigns to this property. The `Chat` itself changes its state directly.

@@ -178,7 +178,11 @@ export class Page {
 export async function assertFreshLoadShows(options, messages) {
   const page = await new Page({ ...options, isPassive: true }).load()
   assert.deepEqual(page.chat.messages, messages)
-  await page.chat.resumeStream()
+  const resumed = page.chat.resumeStream().then(() => "ended")
+  // An automatic continuation can start after the load, and may never end. The caller then checks again.
+  while (!(await Promise.race([resumed, sleep(1000)]))) {
+    assert.deepEqual(await storedMessages(options.id), messages)
+  }
   page.assertShows(messages)
   assert.equal(page.chat.status, statusOf(messages) === "failed" ? "error" : "ready")
   return page

@@ -185,6 +185,27 @@ const scenarios = {
     assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 2")
   },
 
+  async retry_while_own_answer_is_silent() {
+    const other = new Page(newChat())
+    await other.chat.sendMessage({ text: "approved_tool ends 0" })
+    const page = new Page(newChat({ id: other.chat.id })).sync()
+    const { chat } = page
+    await eventually(() => assert.ok(page.pendingApproval && !page.isReceiving))
+    let reconnect
+    page.connected = new Promise((resolve) => (reconnect = resolve))
+    await other.chat.addToolApprovalResponse({ id: other.pendingApproval, approved: true })
+    await eventually(() => assert.ok(textOf(other.chat.lastMessage) && !other.isBusy))
+    chat.sendMessage({ text: "text hangs 1" })
+    await showsText(page)
+    reconnect()
+    chat.messages = [] // This would remove the continuation, which the page has not shown.
+    await chat.sendMessage({ text: "text ends 2" })
+    assert.equal(chat.status, "error")
+    await eventually(() => assert.equal(chat.messages.length, 5))
+    await chat.regenerate()
+    assert.equal(textOf((await storedMessages(chat.id)).at(-1)), "Answer to text ends 2")
+  },
+
   async token_expires_during_direct_read() {
     tokens.ttlS = 1 // The server allows 10 more seconds for clock skew.
     const page = new Page(newChat({ transport: "direct" }))
