@@ -127,6 +127,7 @@ def _check_prefix(entry: PrefixEntry, limits: Limits) -> None:
         raise BadRequest("url", "of a prefix may have no query other than data_encoding=base64")
     if not _PREFIX_OFFSET.fullmatch(entry.offset):
         raise BadRequest("offset", "of a prefix must be -1, now, or the offset of its started event")
+    validation.validate_integer(entry.last_reported_at, "lastReportedAt")
 
 
 def _check_texts(extra_chars: int = 0, /, **texts: str | None) -> None:

@@ -224,6 +224,8 @@ async def test_response_ends_without_errors(cause: str) -> None:
         ('{"prefixes": [{"url": "a/", "offset": "now:x"}]}', 400),
         ('{"prefixes": [{"url": "__ds/"}]}', 404),
         ('{"prefixes": [{"url": "a/", "lastReportedAt": "now"}]}', 400),
+        ('{"prefixes": [{"url": "a/", "lastReportedAt": -1}]}', 400),
+        ('{"prefixes": [{"url": "a/", "lastReportedAt": 9007199254740992}]}', 400),
         ('{"streams": [{"url": "a/1", "streamId": "a b"}]}', 400),
         ('{"prefixes": [' + ",".join(f'{{"url": "{number}"}}' for number in range(101)) + "]}", 413),
     ],
