@@ -100,8 +100,7 @@ async def log_out(user: User, login: Annotated[Stream, Depends(login_stream)]) -
 
 @app.post("/api/delete-account")
 async def delete_account(user: User) -> None:
-    marker = client.stream(f"deleted/{tenant_prefix(user)}marker")
-    await marker.create(ttl_s=24 * 3600)  # This comes first; see generate().
+    await client.stream(f"deleted/{tenant_prefix(user)}marker").create(ttl_s=24 * 3600)  # generate() checks this.
     await client.delete_prefix(f"logins/{tenant_prefix(user)}")
     await client.revoke_tokens(f"user:{user}")
     await client.delete_prefix(tenant_prefix(user))  # This also ends the user's tasks and responses in flight.
