@@ -180,7 +180,8 @@ class Admission:
     def complete(self, write: PendingWrite, result: WriteResult | RetryableRejection) -> None:
         """Release a write and deliver its outcome or error."""
         future, size = write
-        self.release(size)
+        self.inflight_bytes -= size  # Every append comes here, so this saves the call of ``release``.
+        self.pending_writes -= 1
         future.set_result(refusal_to_error(result) if isinstance(result, RetryableRejection) else result)
 
     def reject(self, write: PendingWrite, reason: RejectReason) -> None:

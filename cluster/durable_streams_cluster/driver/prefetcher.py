@@ -12,7 +12,7 @@ from durable_streams_cluster.common.work_queue import WorkQueue
 from durable_streams_cluster.driver.disk_io import READER_THREADS, Disk
 from durable_streams_cluster.storage.codecs import Origin, Proposal
 from durable_streams_cluster.storage.kv import ColumnFamily, Kv
-from durable_streams_cluster.storage.prefetch import Plan, is_warm_append, plan_command
+from durable_streams_cluster.storage.prefetch import Plan, plan_command
 from durable_streams_cluster.storage.stream_reader import StreamReader
 from durable_streams_cluster.streams.commands import Command
 
@@ -67,7 +67,7 @@ class Prefetcher:
         """Start to load what the commands need. Return how many precede the first one that must wait, if any does."""
         ready_count = None
         for count, proposal in enumerate(proposals):
-            if is_warm_append(self._view, proposal.command):
+            if self._view.is_warm_append(proposal.command):
                 continue
             if not self._prepare(proposal) and ready_count is None:
                 ready_count = count

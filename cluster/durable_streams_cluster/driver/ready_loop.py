@@ -286,7 +286,7 @@ class ReadyLoop:
         return idle_ms is not None
 
     def _execute(self, effects: NodeEffects, hooks: LeaderHooks) -> None:
-        if effects.batch:
+        if effects.batch.ops:
             self._wrote_since_idle_sync = True
             try:
                 self._kv.write(effects.batch)
@@ -303,7 +303,8 @@ class ReadyLoop:
         for read in self._replica.on_written():
             resolve_if_pending(read)
         # Send and start the fsync first, so that followers and the disk work while this node responds to clients.
-        self._send(effects.outbox)
+        if effects.outbox:
+            self._send(effects.outbox)
         if effects.must_sync:
             self._syncs.request(effects.ready_seq)
         self._sync_if_due()

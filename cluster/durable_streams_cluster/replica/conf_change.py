@@ -133,18 +133,17 @@ class ConfChangeQueue:
     @property
     def has_more(self) -> bool:
         """Whether ``step`` has work to do now. A sole member gets no message or tick that would trigger a step."""
-        if not self._may_have_work or self._in_flight is not None or self._core.check_conf_change() is not None:
+        if not self._requests and not self._caught_up_ticks:  # Every step asks, and this is the usual case.
+            return False
+        if self._in_flight is not None or self._core.check_conf_change() is not None:
             return False
         return (bool(self._requests) and not self._is_deferred) or self._next_auto_promotion() is not None
 
-    @property
-    def _may_have_work(self) -> bool:
-        """Whether a request is queued or a learner exists. Every step checks this first, and it is rarely true."""
-        return bool(self._requests or self._caught_up_ticks)
-
     def step(self, cluster_ms: int, now: Now) -> None:
         """Propose the next queued request or, if there is none, the promotion of a learner that has caught up."""
-        while self._may_have_work and self._in_flight is None and self._core.check_conf_change() is None:
+        if not self._requests and not self._caught_up_ticks:
+            return
+        while self._in_flight is None and self._core.check_conf_change() is None:
             if self._requests and not self._is_deferred:
                 self._process(*self._requests[0], cluster_ms, now)
             elif (promotion := self._next_auto_promotion()) is not None:

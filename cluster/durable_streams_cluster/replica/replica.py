@@ -326,9 +326,12 @@ class Replica(Generic[W, R]):
             self._snapshots.complete = None
             meta = SnapshotMeta(snapshot.last, snapshot.membership or self.identity.initial_membership)
             core.step(snapshot.sender, InstallSnapshot(snapshot.term, meta))
-        if self._inbox or not core.is_leader:  # A node without a leader still has to report its disk pressure.
+        is_leader = core.is_leader
+        if self._inbox or not is_leader:  # A node without a leader still has to report its disk pressure.
             self._receive_all(effects, now, admission)
-        term, leader, is_leader = core.term, core.leader, core.is_leader
+            is_leader = core.is_leader
+        term = core.term
+        leader = core.leader
         self._snapshots.receiver.set_term(term)
         self._forwarder.set_leader(term, leader)
         if not is_leader:

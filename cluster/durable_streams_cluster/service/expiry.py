@@ -121,9 +121,11 @@ class ExpiryManager:
         """Return one ``Expire`` if the stream at ``path`` is due, otherwise an empty tuple."""
         ref = self._view.find(path)
         meta = self._view.meta(ref) if ref is not None else None
-        if ref is None or meta is None or meta.deleted or not self.is_due(ref, meta, cluster_ms):
+        if ref is None or meta is None or meta.deleted:
             return ()
-        return (self._build_expire(path, ref, meta),)
+        if meta.ttl_s is None and meta.expires_at_ms is None:  # Most streams never expire, so save the call.
+            return ()
+        return (self._build_expire(path, ref, meta),) if self.is_due(ref, meta, cluster_ms) else ()
 
     def _build_expire(self, path: str, ref: StreamRef, meta: StreamMeta) -> Expire:
         self._renewed.pop(ref, None)

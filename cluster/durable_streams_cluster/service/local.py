@@ -83,7 +83,6 @@ from durable_streams_cluster.storage.codecs import Session
 from durable_streams_cluster.storage.prefetch import (
     SEARCH_PREFETCH_BYTES,
     Plan,
-    is_warm_append,
     plan_command,
     plan_data,
     plan_listing,
@@ -240,7 +239,7 @@ class LocalStreamService:
 
     def _submit_within_share(self, command: WriteCommand) -> WriteFuture:
         """Submit a write once the data that it reads is in the cache."""
-        if not is_warm_append(self._view, command) or self._prefetching.last_by_path:
+        if not self._view.is_warm_append(command) or self._prefetching.last_by_path:
             return self._submit_after_prefetch(command)
         return self._submit_cached(command)
 

@@ -94,13 +94,6 @@ def plan_data(view: StreamReader, path: str, start: int, size: int) -> Plan:
         yield from plan_range(view, ref, meta, start, start + size)
 
 
-def is_warm_append(view: StreamReader, command: Command) -> bool:
-    """Return whether a command is an append that reads nothing from the store. This is much faster than a plan."""
-    if type(command) is not Append or not view.has_cached_stream(command.path):
-        return False
-    return command.producer is None or view.has_cached_producer(command.path, command.producer.id)
-
-
 def plan_command(view: StreamReader, command: Command) -> Plan:
     """Plan the reads that applying a command needs."""
     match command:

@@ -13,7 +13,7 @@ from durable_streams_cluster.storage import codecs, keys
 from durable_streams_cluster.storage.codecs import AppliedState, InstallEpochs, Session
 from durable_streams_cluster.storage.kv import ColumnFamily, KvView
 from durable_streams_cluster.streams.blocks import Block, decode_block
-from durable_streams_cluster.streams.commands import Create, Unpin
+from durable_streams_cluster.streams.commands import Append, Command, Create, Unpin
 from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef, Tier, split_by_tier
 from durable_streams_cluster.streams.objects import BlockId, BucketState, ColdExtent, ObjectRow
 from durable_streams_cluster.streams.producers import ProducerState
@@ -219,6 +219,12 @@ class StreamReader:
     def has_cached_stream(self, path: str) -> bool:
         """Return whether neither the path nor the metadata of a stream needs a read from the store."""
         return self._paths.get(path) in self._metas
+
+    def is_warm_append(self, command: Command) -> bool:
+        """Return whether a command is an append that reads nothing from the store. This is much faster than a plan."""
+        if type(command) is not Append or self._paths.get(command.path) not in self._metas:
+            return False
+        return command.producer is None or self.has_cached_producer(command.path, command.producer.id)
 
     def has_cached_producer(self, path: str, producer_id: str) -> bool:
         """Return whether the state of a producer in the stream at ``path`` needs no read from the store."""

@@ -335,7 +335,8 @@ class StreamStore:
             if meta is not None:
                 batch.put(_DATA, keys.meta(ref.slot, self._epoch, ref.id), codecs.encode_meta(meta))
         self._stage_task_indexes(batch)
-        self._stage_usage(batch)
+        if self._usages:
+            self._stage_usage(batch)
         for ref, states in self._producers.items():
             for producer_id, state in states.items():
                 key = keys.producer(ref.slot, self._epoch, ref.id, producer_id)
@@ -345,7 +346,7 @@ class StreamStore:
 
     def _stage_task_indexes(self, batch: WriteBatch) -> None:
         for ref, meta in self._metas.items():
-            if meta is not None and ref not in self._rewritten and not may_join_index(self.committed.meta(ref), meta):
+            if meta is not None and ref not in self._rewritten and not may_join_index(self.committed, ref, meta):
                 continue
             stored_meta = self._stored_meta(ref)
             old_indexes = indexes_of(stored_meta)

@@ -137,7 +137,8 @@ def _check_append(
     size, producer = len(command.body), command.producer
     if meta.closed:
         return _append_to_closed(meta, command, state)
-    if size and not content_types_match(command.content_type, meta.content_type):
+    content_type = command.content_type
+    if size and content_type != meta.content_type and not content_types_match(content_type, meta.content_type):
         return TypeMismatch(expected=meta.content_type)
     if producer is not None:
         verdict = producers.check_batch(state, producer)

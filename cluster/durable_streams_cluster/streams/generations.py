@@ -18,7 +18,9 @@ At 10,000 new generations per second, reaching it takes 45 days on one of severa
 
 def needs_new_generation(state: GroupState, meta: StreamMeta) -> bool:
     """Return whether the next append starts a generation: the stream's first, or its first since an unsafe recovery."""
-    return meta.awaits_first_append or meta.generation <= state.highest_lost_generation
+    if meta.awaits_first_append or not meta.generations:
+        return True
+    return meta.generations[-1].number <= state.highest_lost_generation
 
 
 def start_generation(state: GroupState, meta: StreamMeta) -> tuple[StreamMeta, GroupState]:

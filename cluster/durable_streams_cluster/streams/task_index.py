@@ -4,8 +4,9 @@ from enum import IntEnum
 
 from durable_streams_cluster.common.limits import RESERVED_PREFIX
 from durable_streams_cluster.streams import offloading, packing
-from durable_streams_cluster.streams.metadata import StreamMeta
+from durable_streams_cluster.streams.metadata import StreamMeta, StreamRef
 from durable_streams_cluster.streams.user_metadata import UserMetadata, parse_compaction_request
+from durable_streams_cluster.streams.view import StreamView
 
 
 class TaskIndex(IntEnum):
@@ -38,11 +39,12 @@ def indexes_of(meta: StreamMeta | None) -> list[TaskIndex]:
     return indexes
 
 
-def may_join_index(before: StreamMeta | None, after: StreamMeta) -> bool:
+def may_join_index(stored: StreamView, ref: StreamRef, after: StreamMeta) -> bool:
     """Return whether appends may have added a stream to an index. This is much faster than ``indexes_of``."""
     min_bytes = packing.MIN_PACK_BYTES
     if after.tail < min_bytes:
         return False
+    before = stored.meta(ref)
     if before is None or before.freed or before.gaps or before.parent or before.compacted_prefix:
         return True
     return before.tail - before.packed_upto < min_bytes

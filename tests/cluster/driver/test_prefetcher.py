@@ -26,7 +26,7 @@ from durable_streams_cluster.routing.calls import SingleShardCalls
 from durable_streams_cluster.service.local import LocalStreamService
 from durable_streams_cluster.service.retention import RetentionManager
 from durable_streams_cluster.service.segment_server import Query, ReadRecords, SegmentServer
-from durable_streams_cluster.storage.prefetch import Plan, is_warm_append, plan_stream
+from durable_streams_cluster.storage.prefetch import Plan, plan_stream
 from durable_streams_cluster.storage.rocksdb.store import RocksKv
 from durable_streams_cluster.streams.commands import Delete, Fork, LeaseTerms, Producer, Trim
 from durable_streams_cluster.streams.metadata import InheritedSegment, StreamRef
@@ -258,6 +258,6 @@ async def test_cached_path_does_not_count_as_a_cached_stream(tmp_path: Path) -> 
     async with running_node(tmp_path) as (driver, _):
         view = driver.group.view
         assert view.find(PATHS[0]) is not None  # A plan that stops at the metadata has done this.
-        assert not is_warm_append(view, append(PATHS[0]))
+        assert not view.is_warm_append(append(PATHS[0]))
         await driver.group.prefetcher.load(plan_stream(view, PATHS[0]))
-        assert is_warm_append(view, append(PATHS[0]))
+        assert view.is_warm_append(append(PATHS[0]))

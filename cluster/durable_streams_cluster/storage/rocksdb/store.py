@@ -213,11 +213,12 @@ class RocksKv(RocksReader):
             self._disk_guard.require_ballast(self._flushing_bytes + self._unflushed_bytes + cost)
             assert cost <= WRITE_BUFFER_BYTES // 4, f"batch of {batch.size} bytes is too large"
             rocks_batch = RocksBatch(True)
+            put = rocks_batch.put
             handles = self._handles
             deleted_ranges: list[DeletedRange] = []
             for op in batch.ops:
                 if isinstance(op, Put):
-                    rocks_batch.put(op.key, op.value, handles[op.family])
+                    put(op.key, op.value, handles[op.family])
                 elif isinstance(op, Delete):
                     rocks_batch.delete(op.key, handles[op.family])
                 elif isinstance(op, ReclaimHint):
@@ -228,16 +229,16 @@ class RocksKv(RocksReader):
                         deleted_ranges.append(DeletedRange(op.start, op.end, op.reclaim_bytes))
             encoded_seq = seq.to_bytes(8, "big")
             for handle in handles:
-                rocks_batch.put(FAMILY_SEQ_KEY, encoded_seq, handle)
+                put(FAMILY_SEQ_KEY, encoded_seq, handle)
             # These come last: ``FileErasure`` cannot have a file rewritten that holds the very latest operation.
-            rocks_batch.put(seq_key(seq), b"")
+            put(seq_key(seq), b"")
             rocks_batch.delete(seq_key(seq - SEQ_WINDOW))
             for deleted_range in deleted_ranges:
-                rocks_batch.put(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range))
+                put(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range))
             marker_updates = self._reclaim_queue.marker_updates()
             for deleted_range, keep in marker_updates:
                 if keep:
-                    rocks_batch.put(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range))
+                    put(reclaim.marker_key(deleted_range), reclaim.marker_value(deleted_range))
                 else:
                     rocks_batch.delete(reclaim.marker_key(deleted_range))
             self._database.write(rocks_batch)
