@@ -93,9 +93,7 @@ class Authenticator:
         return any(name != BUILTIN_ISSUER for name in self._policy.issuers)
 
     def is_irrevocable(self, name: str) -> bool:
-        """Return whether a credential to which the revocation list does not apply has this name or subject."""
-        if name in (GATEWAY_SUBJECT, OPERATOR_SUBJECT) and BUILTIN_ISSUER in self._policy.issuers:
-            return True
+        """Return whether a static token or a certificate has this name. The revocation list does not apply to them."""
         entries = (*self._policy.tokens.values(), *self._policy.certificates.values())
         return any(entry.name in (name, f"token {name}", f"certificate {name}") for entry in entries)
 

@@ -37,7 +37,7 @@ class LogoutService:
 
         Raises:
             BadRequest: The subject is empty, or the time is implausible. Also raised, after the revocation, if a
-                credential with that name remains valid.
+                static token or a certificate with that name remains valid.
             ClusterError: The list is full (``Overloaded``), a split is in progress, or the write failed.
         """
         if not subject:
@@ -51,7 +51,7 @@ class LogoutService:
         if self._auth is not None and self._auth.is_irrevocable(subject):
             raise BadRequest(
                 "subject",
-                "also names a static token, a certificate, or the token of gateways or commands, which remains valid; "
+                "also names a static token or a certificate, which remains valid; "
                 "to revoke it, change the auth file. The subject's other tokens were revoked",
             )
 

@@ -129,12 +129,20 @@ async def test_rejects_implausible_time(skew_s: float) -> None:
         await server.log_out("ann", server.now_s() + skew_s)
 
 
-@pytest.mark.parametrize("name", ["billing", "token billing", "worker.test", "gateway", "operator"])
+@pytest.mark.parametrize("name", ["billing", "token billing", "worker.test"])
 async def test_reports_credential_that_remains_valid(name: str) -> None:
     server = Server(await start_node(), None)
     user = server.issue(tokens.ISSUER, subject=name)
     with pytest.raises(BadRequest, match="change the auth file"):
         await server.log_out(name, None)
+    await server.assert_revoked(user)
+
+
+@pytest.mark.parametrize("name", ["gateway", "operator"])
+async def test_logs_out_user_with_name_of_internal_subject(name: str) -> None:
+    server = Server(await start_node(), None)
+    user = server.issue(tokens.ISSUER, subject=name)
+    await server.log_out(name, None)
     await server.assert_revoked(user)
 
 
