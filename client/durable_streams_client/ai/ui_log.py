@@ -12,7 +12,7 @@ A response has a stream of its own because the official transport reads a stream
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
 from durable_streams_client._internal.retry import RequestKind
@@ -31,10 +31,11 @@ from durable_streams_client.errors import (
     StreamFullError,
     StreamNotFoundError,
 )
+from durable_streams_client.streams.paging import read_pages
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.retry_loop import retry_request
-from durable_streams_client.types import START, Offset, Page
+from durable_streams_client.types import START, Page
 
 MAX_CHAT_BYTES = 64 * 1024 * 1024
 """The size beyond which a chat accepts no more requests, because each request holds the whole chat in memory."""
@@ -157,7 +158,7 @@ class UIChatLog:
         """Apply the new records, and return whether there were any."""
         count = len(self.transcript.response_ids)
         with contextlib.suppress(StreamNotFoundError):
-            async for page in _read_pages(self.stream, self._tail):
+            async for page in read_pages(self.stream, self._tail):
                 for record in await asyncio.to_thread(page.json):
                     if self.transcript.retains_result(record):
                         await self._read_response()
@@ -180,7 +181,7 @@ class UIChatLog:
 
         exists = True
         try:
-            async for page in _read_pages(self.response(self.transcript.response_ids[-1]), START):
+            async for page in read_pages(self.response(self.transcript.response_ids[-1]), START):
                 await asyncio.to_thread(feed, page)
                 self._response_bytes += sum(map(len, page.bodies))
         except StreamNotFoundError:
@@ -189,16 +190,6 @@ class UIChatLog:
         self.transcript.result = builder.message
         self.terminal = builder.terminal
         return exists
-
-
-async def _read_pages(stream: Stream, offset: Offset) -> AsyncIterator[Page]:
-    """Yield the pages from ``offset`` to the stream's tail."""
-    while True:
-        page = await stream.read(offset)
-        yield page
-        if page.up_to_date or page.closed:
-            return
-        offset = page.next_offset
 
 
 async def _retry(write: Callable[[], Awaitable[None]]) -> None:

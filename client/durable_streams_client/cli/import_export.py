@@ -25,8 +25,8 @@ from durable_streams_client.cli.streams import (
 )
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
-from durable_streams_client.streams.stream import Stream
-from durable_streams_client.types import START, Offset, Page, is_json
+from durable_streams_client.streams.paging import read_pages
+from durable_streams_client.types import START, Page, is_json
 
 FORMATS = ("raw", "jsonl", "delimited")
 MAX_RECORD_BYTES = 64 * 1024 * 1024
@@ -216,16 +216,6 @@ async def _export(client: Client, options: argparse.Namespace) -> int:
                 len(data), None if remaining_bytes is None else progress.transferred_bytes + len(data) + remaining_bytes
             )
     return common.EXIT_OK
-
-
-async def read_pages(stream: Stream, offset: Offset = START) -> AsyncIterator[Page]:
-    """Yield the pages from ``offset`` to the tail. There is at least one, which may be empty."""
-    while True:
-        page = await stream.read(offset)
-        yield page
-        if page.up_to_date or page.closed:
-            return
-        offset = page.next_offset
 
 
 @contextlib.contextmanager

@@ -19,10 +19,11 @@ from urllib.parse import unquote, urlsplit
 from durable_streams_client import errors
 from durable_streams_client._internal.encoding import split_messages, validate_token
 from durable_streams_client.cli import common, migrate_yjs
-from durable_streams_client.cli.import_export import encode_page, read_pages
+from durable_streams_client.cli.import_export import encode_page
 from durable_streams_client.cli.output import ProgressBar, print_lines
 from durable_streams_client.cli.parser import CommandParser
 from durable_streams_client.client import Client, create_http_transport
+from durable_streams_client.streams.paging import read_pages
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.http.codec import quote_path
 from durable_streams_client.transport.session import Session

@@ -7,7 +7,7 @@ sends each one that it does not find on the target, and a repeated update change
 
 import re
 
-from durable_streams_client.cli.import_export import read_pages
+from durable_streams_client.streams.paging import read_pages
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.http.codec import resolve_base_url
 from durable_streams_proto import lib0

@@ -4,6 +4,7 @@
 - ``producer``: ``Producer``, for batched, idempotent appends.
 - ``consumer``: ``Consumer``, a tailing reader that resumes after failures, and its offset stores.
 - ``fetcher``, ``cursor``: the consumer's two parts, which fetch pages and track what its caller has received.
+- ``paging``: page-by-page reads up to the tail.
 - ``prefix``: the events of all streams under a prefix, for ``Client.follow_prefix``.
 - ``lease``: acquisition and renewal of a producer's writer lease.
 - ``handle``: the protocol through which these use a ``Stream`` without importing it.
