@@ -32,7 +32,7 @@ examples:
   durable-streams admin transfer n3        # before stopping the leader
   durable-streams admin transfer --from n2 --shard all
   durable-streams admin backup create /mnt/backups --keep 7
-  durable-streams admin usage              # storage per owner
+  durable-streams admin owners             # storage per owner
   durable-streams admin doctor             # write a support bundle
 
 exit codes: 0 success, 1 rejected, unreachable or outcome unknown, 2 usage error
@@ -51,7 +51,7 @@ normally joins by itself; use this command if it cannot reach its --join address
 becomes a voter five seconds after it has caught up. It replaces an unreachable member of the same name.
 With --shard all, shard K uses PEERPORT plus 200 times K, as serve --shards does.
 """
-_USAGE = """\
+_OWNERS = """\
 Show the number of streams and stored bytes per owner, largest first. Only streams created while the nodes had an
 auth-file have an owner. The limits in that file (streams, stored-bytes) apply to these numbers. If the file has a
 [tenants] table, streams under tenants/NAME/ have the owner "tenant NAME".
@@ -107,7 +107,7 @@ def configure(parser: CommandParser) -> None:
     add_action("members", "list the members", _MEMBERS).add_argument(
         "--shard", metavar="NUMBER", type=_parse_shard, help="list only the members of this shard"
     )
-    add_action("usage", "show storage use per owner", _USAGE)
+    add_action("owners", "show storage use per owner", _OWNERS)
     add_action("purge", "erase deleted data from all disks now", _PURGE)
     read_only = add_action("read-only", "reject or accept writes on all shards", _READ_ONLY)
     read_only.add_argument("state", choices=("on", "off"), help="on rejects writes, and off accepts them")
@@ -221,7 +221,7 @@ async def _execute(action: str, options: argparse.Namespace) -> str:
         case "members":
             response = await admin.status(members_only=True, shard=options.shard)
             return admin_output.members_json(response) if as_json else admin_output.members_text(response)
-        case "usage":
+        case "owners":
             owners = await admin.usage()
             return admin_output.usage_json(owners) if as_json else admin_output.usage_text(owners)
         case "purge":

@@ -101,7 +101,7 @@ def add_admin_service(server: grpc.aio.Server, operations: AdminOperations, runn
 
 
 def add_gateway_methods(server: grpc.aio.Server, operations: GatewayOperations, runner: RpcRunner) -> None:
-    """Register only the methods that ``admin status``, ``usage``, ``purge``, ``read-only`` and ``backup`` need."""
+    """Register only the methods that ``admin status``, ``owners``, ``purge``, ``read-only`` and ``backup`` need."""
 
     async def checkpoint(context: Context) -> None:
         shard, authorization = requested_shard(context), read_metadata(context, AUTHORIZATION)

@@ -34,19 +34,19 @@ def test_usage_is_paginated_and_sorted_by_bytes(capsys: pytest.CaptureFixture[st
     node = FakeAdminNode()
     node.owners = [OwnerUsage(owner=f"i {number:04}", streams=1, stored_bytes=number) for number in range(2000)]
     with serve_nodes(node) as target:
-        assert run("usage", "--target", target) == 0
+        assert run("owners", "--target", target) == 0
         header, first, *_, last = capsys.readouterr().out.splitlines()
         assert (header.split(), first.split(), last.split()) == (
             ["OWNER", "STREAMS", "BYTES"],
             ["i", "1999", "1", "1999"],
             ["i", "0000", "1", "0"],
         )
-        assert run("usage", "-o", "json", "--target", target) == 0
+        assert run("owners", "-o", "json", "--target", target) == 0
         owners = json.loads(capsys.readouterr().out)["owners"]
         assert len(owners) == 2000
         assert owners[0] == {"owner": "i 1999", "streams": 1, "stored_bytes": 1999}
         node.owners = []
-        assert run("usage", "--target", target) == 0
+        assert run("owners", "--target", target) == 0
     assert "auth-file" in capsys.readouterr().out
 
 

@@ -59,7 +59,8 @@ CREDENTIAL_FLAGS = ["--token", "--ca", "--cert", "--key"]
         (
             "admin ",
             [
-                *("status", "members", "add", "promote", "remove", "transfer", "usage", "purge", "read-only", "doctor"),
+                *("status", "members", "add", "promote", "remove", "transfer", "owners", "purge", "read-only"),
+                "doctor",
                 *("recover", "backup", "repair-bucket", "restore", "verify"),
             ],
         ),
