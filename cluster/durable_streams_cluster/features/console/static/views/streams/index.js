@@ -18,7 +18,7 @@ import { pager } from "./pager.js";
 import { fetchPage } from "./pages.js";
 import { isReadablePath, noStreamsState, restrictedState } from "./placeholders.js";
 import { streamTable } from "./table.js";
-import { openUsageDialog } from "./usage.js";
+import { isDeletable, openDeleteDialog, openUsageDialog } from "./usage.js";
 
 await loadStyles(new URL("./streams.css", import.meta.url));
 
@@ -39,14 +39,17 @@ export async function render({ root, query, signal }) {
     const { prefix, after, isGrouped } = Object.assign(position, { after: "" }, changes);
     updateQuery({ prefix: prefix || null, after: after || null, view: isGrouped ? "folders" : null });
     usage.disabled = !isMeasurable(prefix);
+    deletion.hidden = !isDeletable(prefix);
     results.show({ ...position });
     root.scrollTop = 0;
   }
 
   const isMeasurable = (prefix) => (prefix === "" || prefix.endsWith("/")) && session.canList(prefix);
-  const usage = button({ label: "Usage", onclick: () => openUsageDialog(position.prefix, signal) });
-  usage.title = "Measure or delete the streams under a prefix that ends with /";
+  const usage = button({ label: "Usage", onclick: () => openUsageDialog(position.prefix) });
+  usage.title = "Measure the streams under a prefix that ends with /";
   usage.disabled = !isMeasurable(position.prefix);
+  const deletion = button({ label: "Delete prefix…", onclick: () => openDeleteDialog(position.prefix, signal) });
+  deletion.hidden = !isDeletable(position.prefix);
   const create = () => openCreateDialog(position.prefix);
   const mayCreate = session.canAny("create");
   if (mayCreate) addShortcut({ keys: "n", description: "New stream", run: create, signal });
@@ -59,13 +62,14 @@ export async function render({ root, query, signal }) {
     selected: position.isGrouped ? "folders" : "flat",
     onSelect: (id) => move({ isGrouped: id === "folders" }),
   });
+  const search = searchForm(position.prefix, (prefix) => move({ prefix }), signal);
   root.append(
     pageHeader({
       title: "Streams",
       actions: mayCreate ? [button({ label: "New stream", icon: "plus", variant: "primary", onclick: create })] : [],
     }),
     watchProblems(signal),
-    h("div", { class: "toolbar" }, searchForm(position.prefix, (prefix) => move({ prefix }), signal), grouping, usage),
+    h("div", { class: "toolbar" }, search, grouping, usage, deletion),
     results.element,
   );
   results.show({ ...position });

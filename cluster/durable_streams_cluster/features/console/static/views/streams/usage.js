@@ -1,4 +1,4 @@
-/** The dialog that shows the usage of a prefix, and deletes its streams. */
+/** The dialogs that show the usage of a prefix, and that delete its streams. */
 
 import { confirmAction, openDialog } from "../../components/dialog.js";
 import { banner } from "../../components/states.js";
@@ -8,6 +8,7 @@ import { h, replace } from "../../lib/dom.js";
 import { formatBytes, formatCount } from "../../lib/format.js";
 import { session } from "../../lib/session.js";
 
+const ALL_TENANTS = "tenants/";
 const MAX_ROWS = 10;
 const COLUMNS = [
   { header: "Largest prefixes", cell: (group) => group.prefix || "/", class: "mono" },
@@ -15,45 +16,62 @@ const COLUMNS = [
   { header: "Size", cell: (group) => formatBytes(group.sizeBytes), align: "end" },
 ];
 
-/** Measure a prefix, which is empty or ends with a slash, and offer to delete its streams. */
-export async function openUsageDialog(prefix, signal) {
-  const name = prefix || "all streams";
-  const status = h("div", { role: "status" }, "Measuring…");
+/** Measure a prefix, which is empty or ends with a slash. */
+export async function openUsageDialog(prefix) {
   const largest = table({ label: "Usage", columns: COLUMNS });
-  const measuring = new AbortController();
-  scan("GET", { prefix }, measuring.signal, (total, groups, isDone) => {
-    replace(status, `${isDone ? "Total" : "Measuring"}: ${total}`);
+  const { status, stop } = measure(prefix, (groups) => {
     largest.setRows(groups.sort((a, b) => b.sizeBytes - a.sizeBytes).slice(0, MAX_ROWS));
-  }).catch((error) => measuring.signal.aborted || replace(status, banner("danger", `Incomplete: ${error.message}`)));
+  });
+  await openDialog({ title: `Usage of ${prefix || "all streams"}`, body: [status, largest.element] });
+  stop();
+}
 
-  const submitLabel = session.can("delete", prefix) ? "Delete these streams…" : undefined;
-  if (await openDialog({ title: `Usage of ${name}`, body: [status, largest.element], submitLabel, isDanger: true })) {
-    await confirmAction({
-      title: `Delete ${name}`,
-      message: [h("p", "This cannot be undone. Forks under other prefixes keep the data that they inherit."), status],
-      confirmLabel: "Delete streams",
-      typeToConfirm: name,
-      onConfirm() {
-        measuring.abort();
-        return scan("DELETE", prefix ? { prefix } : { all: true }, signal, (sum) => replace(status, `Deleted: ${sum}`));
-      },
-    });
-  }
-  measuring.abort();
+/** Return whether the console offers to delete a prefix. Only the CLI and the SDKs delete all streams or tenants. */
+export function isDeletable(prefix) {
+  return prefix.endsWith("/") && prefix !== ALL_TENANTS && session.canList(prefix) && session.can("delete", prefix);
+}
+
+/** Show how many streams a prefix has, and delete them after a confirmation. */
+export async function openDeleteDialog(prefix, signal) {
+  const { status, stop } = measure(prefix);
+  await confirmAction({
+    title: `Delete ${prefix}`,
+    message: [h("p", "This cannot be undone. Forks under other prefixes keep the data that they inherit."), status],
+    confirmLabel: "Delete streams",
+    typeToConfirm: prefix,
+    onConfirm() {
+      stop();
+      return scan("DELETE", prefix, signal, (total) => replace(status, `Deleted: ${total}`));
+    },
+  });
+  stop();
+}
+
+/** Start to measure a prefix. Return the element that shows the total, and a function that stops the measurement. */
+function measure(prefix, onGroups) {
+  const status = h("div", { role: "status" }, "Measuring…");
+  const controller = new AbortController();
+  scan("GET", prefix, controller.signal, (total, groups, isDone) => {
+    replace(status, `${isDone ? "Total" : "Measuring"}: ${total}`);
+    onGroups?.(groups);
+  }).catch((error) => {
+    if (!controller.signal.aborted) replace(status, banner("danger", `Incomplete: ${error.message}`));
+  });
+  return { status, stop: () => controller.abort() };
 }
 
 /** Request all pages. After each one, pass the text of the total and the groups so far to `onProgress`. */
-async function scan(method, query, signal, onProgress) {
+async function scan(method, prefix, signal, onProgress) {
   const groups = new Map();
   const total = { streams: 0, sizeBytes: 0 };
   let after = "";
   while (after !== undefined) {
-    const page = await fetchPage({ method, query: { ...query, after }, signal });
-    for (const { prefix, streams, sizeBytes } of page.groups) {
-      if (!groups.has(prefix)) groups.set(prefix, { prefix, streams: 0, sizeBytes: 0 });
-      for (const sum of [total, groups.get(prefix)]) {
-        sum.streams += streams;
-        sum.sizeBytes += sizeBytes;
+    const page = await fetchPage({ method, query: { prefix, after }, signal });
+    for (const group of page.groups) {
+      if (!groups.has(group.prefix)) groups.set(group.prefix, { prefix: group.prefix, streams: 0, sizeBytes: 0 });
+      for (const sum of [total, groups.get(group.prefix)]) {
+        sum.streams += group.streams;
+        sum.sizeBytes += group.sizeBytes;
       }
     }
     after = page.next;
