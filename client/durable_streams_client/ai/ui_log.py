@@ -57,6 +57,8 @@ class UIChatLog:
         self._response_bytes = 0
         """The size of the newest response."""
         self.stream = stream
+        self.was_created = False
+        """Whether this request has created the log."""
         self.transcript = Transcript()
         self.terminal: Chunk | None = None
         """The chunk that has ended the newest response."""
@@ -121,6 +123,14 @@ class UIChatLog:
             return True
         await self._discard_response(response_id)
         return False
+
+    async def confirm_replay(self, replay_id: str) -> None:
+        """Delete the new stream of a replay and raise StreamNotFoundError if the chat was deleted meanwhile."""
+        try:
+            await self.stream.head()
+        except StreamNotFoundError:
+            await self._discard_response(replay_id)
+            raise
 
     async def stop_response(self, response_id: str) -> None:
         """Close the stream of a response, unless the response has ended."""

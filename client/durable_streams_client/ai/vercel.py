@@ -398,7 +398,10 @@ class UIMessageStreams(ChatBackend):
     async def _prepare_commit(self, chat: UIChatLog) -> bool:
         """Create the log, or stop the response in flight. Return True if neither was needed."""
         if not chat.exists:
+            if chat.was_created:
+                raise StreamNotFoundError(f"chat {chat.stream.path!r} was deleted directly after its creation")
             await self._create_chat(chat.stream)
+            chat.was_created = True
             return False
         if chat.is_streaming:
             await self._stop(chat, chat.transcript.response_ids[-1])
@@ -420,14 +423,17 @@ class UIMessageStreams(ChatBackend):
         if len(events) > MAX_COPIED_BYTES:
             return _location_response(read_url, await self._start_copy(chat, message, lambda: _iterate(replay)))
         # All loads of the page share one stream.
-        shared = chat.response(uuid5(UUID(chat.transcript.response_ids[-1]), str(sdk_version)).hex)
+        shared_id = uuid5(UUID(chat.transcript.response_ids[-1]), str(sdk_version)).hex
+        shared = chat.response(shared_id)
         await shared.create(ttl_s=REPLAY_TTL_S, body=encode_chunks(replay), closed=True, timeout_s=WRITE_TIMEOUT_S)
+        await chat.confirm_replay(shared_id)
         return _location_response(read_url, shared)
 
     async def _start_copy(self, chat: UIChatLog, message: Message, open_source: OpenSource) -> Stream:
         """Write a replay to a temporary stream in the background, and return that stream."""
         copy_id = uuid4().hex
         copy = await self._create_response(chat.response(copy_id), message, REPLAY_TTL_S)
+        await chat.confirm_replay(copy_id)
         sink = _UIMessageSink(copy.producer(config=self._producer_config), is_copy=True)
         self._start_writing(copy.path, copy_id, open_source, sink)
         return copy

@@ -1,11 +1,11 @@
-"""Writes that are safe to resend after an unknown outcome, such as a leader change."""
+"""Writes that are safe to resend after an unknown outcome, and that do not undo the deletion of a stream."""
 
 import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from durable_streams_client._internal.retry import RequestKind
-from durable_streams_client.errors import StreamExistsError
+from durable_streams_client.errors import StreamExistsError, StreamNotFoundError
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.retry_loop import retry_request
@@ -40,3 +40,34 @@ async def ensure_stream(stream: Stream, ttl_s: int | None, timeout_s: float, bod
             await stream.create(ttl_s=ttl_s, body=body)
 
     await retry_write(create, timeout_s)
+
+
+class CreationGuard:
+    """The creator of a session's stream. It refuses to create a stream that the session has seen to exist."""
+
+    def __init__(self, ttl_s: int | None, timeout_s: float, remedy: str) -> None:
+        """Configure the guard. ``remedy`` is the part of the error message that says how to continue."""
+        self._ttl_s = ttl_s
+        self._timeout_s = timeout_s
+        self._remedy = remedy
+        self._seen_at_s: float | None = None
+
+    def mark_seen(self) -> None:
+        """Record that the stream exists."""
+        self._seen_at_s = loop_time()
+
+    def reset(self) -> None:
+        """Allow a new stream, because the application starts anew."""
+        self._seen_at_s = None
+
+    def reset_if_expired(self) -> None:
+        """Allow a new stream if the session has been idle for its whole TTL. Call this only when new work starts."""
+        if self._ttl_s is not None and self._seen_at_s is not None and loop_time() - self._seen_at_s >= self._ttl_s:
+            self.reset()
+
+    async def create(self, stream: Stream) -> None:
+        """Create the missing stream, or raise StreamNotFoundError if it has existed."""
+        if self._seen_at_s is not None:
+            raise StreamNotFoundError(f"cannot write to {stream.path!r}: it was deleted or has expired; {self._remedy}")
+        await ensure_stream(stream, self._ttl_s, self._timeout_s)
+        self.mark_seen()

@@ -32,7 +32,7 @@ from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.client import Client
 from durable_streams_client.errors import RetentionGoneError, SeqConflictError, StreamNotFoundError
 from durable_streams_client.integrations._paths import normalize_prefix
-from durable_streams_client.integrations._writes import check_ttl, ensure_stream, retry_write
+from durable_streams_client.integrations._writes import CreationGuard, check_ttl, retry_write
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import START, Offset
 
@@ -46,9 +46,10 @@ _EVENT_ID = re.compile(rf"([0-9a-f]{{32}})-([0-9]{{1,16}})-((?:[0-9a-f]{{2}}){{0
 class _Session:
     """The state of one MCP session in this process."""
 
-    def __init__(self, prefix: str | Callable[[Request], str], opening_request: Request) -> None:
+    def __init__(self, prefix: str | Callable[[Request], str], opening_request: Request, guard: CreationGuard) -> None:
         self._prefix = prefix
         self._opening_request = opening_request
+        self.guard = guard
         self.key = uuid4().hex
         """The name of the session's stream. Unlike the session ID, it grants no access to the session."""
         self.seqs = itertools.count(1)
@@ -166,6 +167,8 @@ class DurableStreamsEventStore(EventStore):
         Raises:
             RuntimeError: The request did not pass through ``middleware``.
             ValueError: ``stream_id`` is too long.
+            StreamNotFoundError: The session's stream was deleted, or expired during a request. The MCP SDK logs this
+                error, and still sends the event to a connected client.
             DurableStreamError: The event was rejected, or was not committed within the client's timeout.
         """
         request = _get_request()
@@ -185,7 +188,7 @@ class DurableStreamsEventStore(EventStore):
             seq = next(session.seqs)
             payload = message.model_dump(mode="json", by_alias=True, exclude_unset=True)
             record = dump_json({"seq": seq, "stream_id": stream_id, "message": payload}, (",", ":"))
-            append = partial(self._append, self._get_stream(session), seq, record)
+            append = partial(self._append, session, seq, record)
             await retry_write(append, self._timeout_s)
         return session.format_event_id(seq, stream_id)
 
@@ -237,7 +240,13 @@ class DurableStreamsEventStore(EventStore):
             await app(scope, receive, send)
             return
         session_id = Headers(scope=scope).get(MCP_SESSION_ID_HEADER)
-        request = _Request(self._sessions.get(session_id or "") or _Session(self._prefix, Request(scope)))
+        session = self._sessions.get(session_id or "")
+        if session is None:
+            guard = CreationGuard(self._ttl_s, self._timeout_s, "only a new MCP session can store events again")
+            session = _Session(self._prefix, Request(scope), guard)
+        elif scope["method"] == "POST":
+            session.guard.reset_if_expired()
+        request = _Request(session)
 
         async def observe(message: Message) -> None:
             if session_id is None and message["type"] == "http.response.start":
@@ -257,16 +266,18 @@ class DurableStreamsEventStore(EventStore):
     def _get_stream(self, session: _Session) -> Stream:
         return self._client.stream(session.path, content_type="application/json")
 
-    async def _append(self, stream: Stream, seq: int, record: bytes) -> None:
-        """Append a record unless an earlier attempt has stored it. Create the stream if it is missing or expired."""
+    async def _append(self, session: _Session, seq: int, record: bytes) -> None:
+        """Append a record unless an earlier attempt has stored it. The session's first record creates the stream."""
+        stream = self._get_stream(session)
         append = partial(stream.append, record, stream_seq=f"{seq:016}")
         # The stream has no other writer, so a conflict means that an earlier attempt has stored this record.
         with contextlib.suppress(SeqConflictError):
             try:
                 await append()
             except StreamNotFoundError:
-                await ensure_stream(stream, self._ttl_s, self._timeout_s)
+                await session.guard.create(stream)
                 await append()
+        session.guard.mark_seen()
 
 
 def _get_request() -> _Request:

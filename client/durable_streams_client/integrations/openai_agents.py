@@ -25,7 +25,7 @@ from durable_streams_client._internal.encoding import dump_json
 from durable_streams_client.client import Client
 from durable_streams_client.errors import OffsetMismatchError, OverloadedError, RetentionGoneError, StreamNotFoundError
 from durable_streams_client.integrations._paths import normalize_prefix, to_segment
-from durable_streams_client.integrations._writes import check_ttl, ensure_stream, retry_write
+from durable_streams_client.integrations._writes import CreationGuard, check_ttl, retry_write
 from durable_streams_client.types import Offset
 
 __all__ = ["DurableStreamsSession"]
@@ -41,7 +41,7 @@ class DurableStreamsSession(Session):
         session = DurableStreamsSession("user-42", client)
         result = await Runner.run(agent, "Hello", session=session)
 
-    It caches nothing, so any number of processes can use one session at the same time. Each method is atomic. If the
+    It caches no items, so any number of processes can use one session at the same time. Each method is atomic. If the
     caller is cancelled during a change, the change finishes before the cancellation propagates.
     """
 
@@ -73,8 +73,11 @@ class DurableStreamsSession(Session):
         self.session_settings = session_settings
         self.stream = client.stream(normalize_prefix(prefix) + to_segment(session_id), content_type="application/json")
         """The stream that holds the conversation."""
-        self._ttl_s = ttl_s
         self._timeout_s = client.session.timeout(None)
+        remedy = "to start a new conversation, call clear_session() or create another session object"
+        self._guard = CreationGuard(ttl_s, self._timeout_s, remedy)
+        self._lock = asyncio.Lock()
+        """Held while the stream is looked up, created or deleted, so that the guard learns of these in order."""
 
     async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
         """Fetch the newest items, without reading the older history.
@@ -89,6 +92,7 @@ class DurableStreamsSession(Session):
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the client's timeout expired.
         """
+        self._guard.reset_if_expired()  # Every run starts with this call.
         is_default_limit = limit is None
         limit = resolve_session_limit(limit, self.session_settings)
         if limit is not None and limit <= 0:
@@ -104,6 +108,8 @@ class DurableStreamsSession(Session):
             items: The items, which must be JSON-serializable.
 
         Raises:
+            StreamNotFoundError: The conversation was deleted after this object had used it, or expired during a run.
+                Call ``clear_session`` to start a new one.
             TooLargeError: The items together exceed the server's ``max-append-bytes``.
             UnavailableError, OverloadedError: Nothing was stored within the client's timeout.
             OutcomeUnknownError: The cluster failed during the write and did not recover within that timeout.
@@ -131,16 +137,29 @@ class DurableStreamsSession(Session):
             OutcomeUnknownError: The leader failed during the request. It is not resent, because a second delete could
                 remove items that were added after the first.
         """
-        with suppress(StreamNotFoundError):
-            await await_session_mutation(self.stream.delete())
+        await await_session_mutation(self._clear())
+
+    async def _clear(self) -> None:
+        async with self._lock:
+            try:
+                with suppress(StreamNotFoundError):
+                    await self.stream.delete()
+            finally:
+                self._guard.reset()  # Even a request that has failed may have deleted the stream.
+
+    async def _read_tail(self) -> Offset:
+        tail = (await self.stream.head()).offset
+        self._guard.mark_seen()
+        return tail
 
     async def _add(self, items: list[TResponseInputItem]) -> None:
         async for _ in self._attempts():
-            try:
-                tail = (await self.stream.head()).offset
-            except StreamNotFoundError:
-                await ensure_stream(self.stream, self._ttl_s, self._timeout_s)
-                continue
+            async with self._lock:
+                try:
+                    tail = await self._read_tail()
+                except StreamNotFoundError:
+                    await self._guard.create(self.stream)
+                    continue
             if await self._append_at(tail, {"add": items}):
                 return
 
@@ -185,7 +204,8 @@ class DurableStreamsSession(Session):
         """Return up to ``limit`` items, oldest first, and the tail offset, which is None if there is no stream."""
         while True:
             try:
-                tail = (await self.stream.head()).offset
+                async with self._lock:
+                    tail = await self._read_tail()
                 return await self._read_before(tail, limit), tail
             except StreamNotFoundError:
                 return [], None

@@ -32,7 +32,12 @@ def split_append(page: Page) -> tuple[bytes, ...]:
 
 
 async def write(session: Session, subscription: str, path: str, message: Page, checkpoint: Checkpoint) -> None:
-    """Append a message to its dead-letter stream, unless it is already there."""
+    """Append a message to its dead-letter stream, unless it is already there.
+
+    Raises:
+        StreamNotFoundError: The message's own stream was deleted, so no copy of the message may be stored.
+    """
+    await Stream(session, path).head()
     letter_id = f"{message.next_offset}:{checkpoint.processed}:{checkpoint.checksum}"
     # Tenants can read their dead letters, and an exception's text may contain secrets. Keep only its type.
     letter = {"id": letter_id, "attempts": checkpoint.failures, "error": re.split("[:;]", checkpoint.error)[0]}

@@ -188,6 +188,7 @@ export class StreamAttempts {
     // Store the last failure first. Otherwise, the next worker could process a message that is dead-lettered.
     await this.#claim.store(this.path, this.#cursor);
     try {
+      await this.#read("now"); // This fails if the stream was deleted, so that no copy of its message is stored.
       await writeDeadLetter(cluster, `${this.path}.dead-letters/${subscription}`, append, checkpoint, requestOptions);
     } catch (error) {
       const cause = checkpoint.error.split(UNWRITABLE)[0] + UNWRITABLE + describe(error);

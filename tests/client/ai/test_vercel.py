@@ -349,6 +349,22 @@ async def test_invalid_update_stores_nothing(server: Server, fields: Any) -> Non
         assert await chat.stream_sizes() == []
 
 
+@pytest.mark.parametrize("max_copied_bytes", [0, vercel.MAX_COPIED_BYTES])
+async def test_replay_does_not_outlive_deleted_chat(server: Server, max_copied_bytes: int, monkeypatch: Any) -> None:
+    async with open_chat(server) as chat:
+        await chat.complete([user("a")], *say("personal data"))
+        refresh = ui_log.UIChatLog.refresh
+
+        async def refresh_and_delete(log: ui_log.UIChatLog) -> None:
+            await refresh(log)
+            await chat.client.delete_prefix(tenant_prefix(chat.tenant))
+
+        monkeypatch.setattr(ui_log.UIChatLog, "refresh", refresh_and_delete)
+        monkeypatch.setattr(vercel, "MAX_COPIED_BYTES", max_copied_bytes)
+        assert (await chat.helper.resume_response(chat.id, tenant=chat.tenant, read_url="")).status_code == 409
+        assert await chat.stream_sizes() == []
+
+
 async def test_full_chat_rejects_message_and_can_be_opened_and_moderated(server: Server, monkeypatch: Any) -> None:
     monkeypatch.setattr(ui_log, "MAX_CHAT_BYTES", 10_000)
     async with open_chat(server) as chat:

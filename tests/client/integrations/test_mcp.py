@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 
 from durable_streams_client import Client
+from durable_streams_client.integrations import _writes
+from durable_streams_client.transport.clock import loop_time
 from tests.client.integrations.embedded import (
     count_read_bytes,
     embedded_client,
@@ -54,7 +56,7 @@ class Connection:
         fields = dict(re.findall(r"(\w+): (.*)\r\n", await self._output.get()))
         self._output.task_done()
         message = json.loads(fields["data"] or "{}")
-        return fields["id"], message["params"]["message"] if "params" in message else message.get("result")
+        return fields.get("id", ""), message["params"]["message"] if "params" in message else message.get("result")
 
     async def cut(self) -> None:
         self._input.put_nowait({"type": "http.disconnect"})
@@ -252,7 +254,7 @@ async def test_sessions_with_same_request_id_are_isolated() -> None:
         assert await receive_until(victim.resume(), "secret") == ["secret"]
 
 
-async def test_session_continues_after_its_events_expire() -> None:
+async def test_session_sends_live_events_but_does_not_recreate_deleted_stream() -> None:
     async with embedded_client() as client, serve(client) as start_call:
         call = await start_call()
         (stream,) = [stream async for stream in client.list("mcp/")]
@@ -262,8 +264,18 @@ async def test_session_continues_after_its_events_expire() -> None:
         assert (await connection.receive())[1] is None
         await call.notify("live")
         assert await receive_until(connection, "live") == ["live"]
-        await connection.cut()
-        assert await receive_until(call.resume(), "live") == ["live"]
+        assert [stream async for stream in client.list("mcp/")] == []
+
+
+async def test_new_request_stores_events_after_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with embedded_client() as client, serve(client) as start_call:
+        call = await start_call()
+        await client.delete_prefix("mcp/")
+        monkeypatch.setattr(_writes, "loop_time", lambda: loop_time() + 3600)
+        ping = call.connect("POST", {"jsonrpc": "2.0", "id": 2, "method": "ping"})
+        while (await ping.receive())[1] is None:
+            pass
+        assert len([stream async for stream in client.list("mcp/")]) == 1
 
 
 async def test_session_survives_garbage_collection() -> None:

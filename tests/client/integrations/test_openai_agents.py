@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 
-from durable_streams_client import Client, OverloadedError, TooLargeError
+from durable_streams_client import Client, OverloadedError, StreamNotFoundError, TooLargeError
+from durable_streams_client.integrations import _writes
+from durable_streams_client.transport.clock import loop_time
 from tests.client.integrations.embedded import (
     count_read_bytes,
     embedded_client,
@@ -170,6 +172,36 @@ async def test_clear_deletes_stream() -> None:
         assert [(stream.path, stream.ttl_s) async for stream in client.list()] == [("agent-sessions/s", 60)]
         await session.clear_session()
         assert [stream async for stream in client.list()] == []
+
+
+@pytest.mark.parametrize("use", ["get_items", "pop_item", "add_items"])
+async def test_does_not_recreate_deleted_stream_until_cleared(use: str) -> None:
+    async with embedded_client() as client:
+        await open_session(client).add_items(items("a", "b"))
+        session = open_session(client, ttl_s=60)
+        arguments = [items("c")] if use == "add_items" else []
+        await getattr(session, use)(*arguments)
+        await client.delete_prefix("agent-sessions/")
+        assert await session.get_items() == []
+        with pytest.raises(StreamNotFoundError, match="call clear_session"):
+            await session.add_items(items("answer"))
+        assert [stream async for stream in client.list()] == []
+        await session.clear_session()
+        await session.add_items(items("new"))
+        assert await session.get_items() == items("new")
+
+
+async def test_only_new_run_continues_after_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with embedded_client() as client:
+        session = open_session(client, ttl_s=60)
+        await session.add_items(items("old"))
+        await session.stream.delete()
+        monkeypatch.setattr(_writes, "loop_time", lambda: loop_time() + 60)
+        with pytest.raises(StreamNotFoundError):
+            await session.add_items(items("answer"))
+        assert await session.get_items() == []
+        await session.add_items(items("new"))
+        assert await session.get_items() == items("new")
 
 
 async def test_any_session_id_gets_its_own_stream() -> None:

@@ -1,4 +1,4 @@
-"""Dead letters that are too large to contain their message."""
+"""Dead letters whose message is too large, or whose stream was deleted."""
 
 import json
 from pathlib import Path
@@ -30,3 +30,15 @@ async def test_oversized_letter_refers_to_its_source(tmp_path: Path, transport: 
         tail = (await stream.head()).offset
         await subscription.replay(stream.path)
         assert (await stream.read(tail)).json() == ([poison] if source == "kept" else [])
+
+
+async def test_message_of_deleted_stream_leaves_no_letter() -> None:
+    async with EmbeddedNode(None) as node, node.client() as client:
+        subscription = client.subscription("jobs")
+        await subscription.create("jobs/*")
+        await client.stream("jobs/a", content_type="application/json").create(body=b'["personal data"]')
+        async with subscription.worker(retry=RetryPolicy(max_attempts=1), idle_s=0) as worker:
+            async for _ in worker:
+                await client.delete_prefix("jobs/")
+                worker.fail(ValueError())
+        assert [listed.path async for listed in client.list("jobs/")] == []

@@ -54,6 +54,22 @@ test("a handler that hangs is dead-lettered", async () => {
   assert.equal((await read("hangs/a.dead-letters/hangs"))[0].error, "TimeoutError");
 });
 
+test("a message of a deleted stream leaves no dead letter", async () => {
+  await subscribe("deletes");
+  await append("deletes/a", "personal data");
+  const stop = new AbortController();
+  async function handle() {
+    await cluster.request("DELETE", "deletes/a");
+    throw new Error("failed");
+  }
+  function onWarning(message) {
+    if (message.includes("dead-letter")) stop.abort();
+  }
+  const signal = AbortSignal.any([stop.signal, AbortSignal.timeout(2000)]);
+  await server.runWorker(cluster, "deletes", handle, { maxAttempts: 1, onWarning, signal });
+  await assert.rejects(read("deletes/a.dead-letters/deletes"), { status: 404 });
+});
+
 test("a handler that blocks the event loop until the lease expires is dead-lettered", async () => {
   await subscribe("blocks", { leaseMs: 1000 });
   await append("blocks/a", "block", "stop");

@@ -22,7 +22,7 @@ from durable_streams_client import sync
 from durable_streams_client._loop_thread import next_or_none
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.integrations._writes import check_ttl
-from durable_streams_client.integrations.langgraph.threads import StoredCheckpoint, Thread, ThreadStore, Write
+from durable_streams_client.integrations.langgraph.threads import Anchor, StoredCheckpoint, Thread, ThreadStore, Write
 
 T = TypeVar("T")
 
@@ -37,6 +37,9 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
 
     One instance serves ``invoke`` and ``ainvoke``, from any thread and event loop. The asynchronous methods do not
     block the caller's loop, because all requests run on the client's background loop.
+
+    If a thread is deleted or expires during a run, the run fails with ``StreamNotFoundError``. A new run can reuse the
+    thread ID.
     """
 
     def __init__(
@@ -188,7 +191,8 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
 
     async def _find(self, config: RunnableConfig) -> tuple[Thread, StoredCheckpoint, Sequence[Write]] | None:
         thread_id, namespace = _locate(config)
-        thread = await self._threads.open(thread_id)
+        may_start_run = not namespace and not get_checkpoint_id(config)
+        thread = await self._threads.open(thread_id, may_start_run=may_start_run)
         if thread and (item := await anext(thread.scan(namespace, get_checkpoint_id(config)), None)):
             return thread, *item
         return None
@@ -248,14 +252,17 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         body = dumps({**checkpoint, "channel_values": {}})
         stored_metadata = dumps(get_checkpoint_metadata(config, metadata))
         delta_channels = [*(metadata.get("counters_since_delta_snapshot") or ())]
+        anchor = _find_oldest(metadata.get("parents") or {})
+        if parent_id:
+            anchor = Anchor(parent_id, namespace, is_stored=True)
 
         async def put() -> RunnableConfig:
-            async with self._threads.write(thread_id) as thread:
+            async with self._threads.write(thread_id, anchor) as thread:
                 parent = await thread.get(namespace, parent_id) if parent_id else None
                 if parent_id and parent is None and delta_channels and metadata.get("source") == "loop":
                     raise StreamNotFoundError(
                         f"cannot save thread {thread_id!r}: the delta channels {delta_channels} depend on checkpoint "
-                        f"{parent_id}, which expired or was deleted during the run; ttl_s must exceed the longest step"
+                        f"{parent_id}, which was removed from the history during the run"
                     )
                 references = {}
                 if parent is not None:
@@ -294,10 +301,12 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
             Write(task_path, task_id, WRITES_IDX_MAP.get(channel, position), channel, *self.serde.dumps_typed(value))
             for position, (channel, value) in enumerate(writes)
         ]
+        checkpoint_id = config["configurable"]["checkpoint_id"]
+        anchor = _find_oldest({**(config["configurable"].get("checkpoint_map") or {}), namespace: checkpoint_id})
 
         async def put_writes() -> None:
-            async with self._threads.write(thread_id) as thread:
-                await thread.put_writes(namespace, config["configurable"]["checkpoint_id"], task_id, serialized)
+            async with self._threads.write(thread_id, anchor) as thread:
+                await thread.put_writes(namespace, checkpoint_id, task_id, serialized)
 
         return put_writes()
 
@@ -314,7 +323,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         # A fork would be cheaper, but the source's path could not be reused after a delete or an expiry, and its data
         # would stay on disk for as long as the copy exists.
         if source := await self._threads.open(str(source_id)):
-            async with self._threads.write(str(target_id)) as target:
+            async with self._threads.write(str(target_id), anchor=None) as target:
                 await target.copy_from(source)
 
     async def _prune(self, thread_ids: Sequence[str], strategy: str) -> None:
@@ -344,6 +353,11 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
 def _locate(config: RunnableConfig) -> tuple[str, str]:
     """Return the thread ID and the namespace."""
     return str(config["configurable"]["thread_id"]), config["configurable"].get("checkpoint_ns") or ""
+
+
+def _find_oldest(checkpoint_ids: Mapping[str, str]) -> Anchor | None:
+    """Return the checkpoint of the outermost graph, given the current checkpoint ID of each namespace."""
+    return min((Anchor(checkpoint_id, namespace) for namespace, checkpoint_id in checkpoint_ids.items()), default=None)
 
 
 def _to_config(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableConfig:

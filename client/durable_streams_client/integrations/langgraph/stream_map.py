@@ -68,8 +68,9 @@ class StreamMap:
     async def create(self, name: bytes, ttl_s: int | None) -> None:
         """Create the stream unless it exists, and read the current root."""
         header = ormsgpack.packb({"root": None, "data": name})
-        while not await self.refresh():
-            await ensure_stream(self._stream, ttl_s, self._timeout_s, header)
+        await ensure_stream(self._stream, ttl_s, self._timeout_s, header)
+        if not await self.refresh():
+            raise StreamNotFoundError(f"stream {self._stream.path!r} was deleted directly after its creation")
 
     async def read_name(self) -> bytes:
         """Return the name with which the map was created."""
@@ -99,11 +100,17 @@ class StreamMap:
                 if node.value:
                     yield node.key, await self.load(node.value)
 
+    async def has_held(self, key: bytes) -> bool:
+        """Return whether the key has a value, or had one earlier."""
+        value, _ = await self._find(key)
+        return value is not None
+
     async def update(self, key: bytes, change: Callable[[bytes], bytes]) -> None:
         """Atomically replace a key's value with ``change(value)``, which is called again after a conflict."""
         stored: tuple[bytes, Blob] | None = None
         while True:
-            current, branches = await self._find(key)
+            found, branches = await self._find(key)
+            current = found or b""
             value = change(current)
             if value == current:
                 return
@@ -130,8 +137,8 @@ class StreamMap:
             return blob
         return b"".join([(await self._read_record(address))["data"] for address in blob])
 
-    async def _find(self, key: bytes) -> tuple[bytes, list[tuple[int, Offset]]]:
-        """Return the key's value, and the branches of a new node for that key."""
+    async def _find(self, key: bytes) -> tuple[bytes | None, list[tuple[int, Offset]]]:
+        """Return the key's value, or None if it never had one, and the branches of a new node for that key."""
         bits = _to_bits(key)
         branches: list[tuple[int, Offset]] = []
         address, first_bit = self._root, 0
@@ -144,7 +151,7 @@ class StreamMap:
                 return await self.load(node.value), branches
             branches.append((differing_bit, address))
             address, first_bit = dict(node.branches).get(differing_bit), differing_bit + 1
-        return b"", branches
+        return None, branches
 
     async def _try_append(self, record: dict[str, Any]) -> bool:
         """Append a record at the known tail exactly once. If another writer was first, refresh and return False."""

@@ -3,6 +3,11 @@
 A thread is one ``StreamMap`` with all its namespaces, so it is deleted or expires as a whole. A key consists of the
 hash of the namespace, the checkpoint ID, and the hash of a task ID, which is all zeros for the checkpoint itself. A
 descending scan therefore yields the newest checkpoint of a namespace first, directly after its pending writes.
+
+A run must not restore a deleted thread, so every write names its *anchor*: the checkpoint whose state it continues.
+Only a write without an anchor can always create a thread. LangGraph also saves pending writes and subgraphs before the
+first checkpoint of a new thread. Checkpoint IDs sort by time, so the store recognizes those writes by an anchor that is
+newer than the lookup in which their run found no thread. A store that has no record of that lookup rejects them.
 """
 
 import asyncio
@@ -14,6 +19,7 @@ from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import ormsgpack
+from langgraph.checkpoint.base.id import uuid6
 
 from durable_streams_client.client import Client
 from durable_streams_client.errors import StreamNotFoundError
@@ -22,6 +28,8 @@ from durable_streams_client.integrations.langgraph.stream_map import CONTENT_TYP
 
 MAX_INLINE_VALUE_BYTES = 256
 """A channel value up to this size is repeated in each checkpoint, which is cheaper than a request to load it."""
+MAX_ABSENCES = 10_000
+"""The number of missing threads that a store remembers."""
 _HASH_BYTES = 16
 _CHECKPOINT_SUFFIX = bytes(_HASH_BYTES)
 
@@ -55,6 +63,25 @@ class StoredCheckpoint:
     values: Mapping[str, tuple[str, Blob]]
     delta_channels: list[str]
     """The channels that LangGraph rebuilds from the writes of this checkpoint's ancestors."""
+
+
+class Anchor(NamedTuple):
+    """The checkpoint whose state a write continues. Anchors sort by age."""
+
+    checkpoint_id: str
+    namespace: str
+    is_stored: bool = False
+    """Whether LangGraph has certainly saved the checkpoint before this write."""
+
+
+@dataclass(slots=True)
+class _Absence:
+    """A store's record that a thread was missing."""
+
+    since_id: str
+    """A checkpoint ID from that time. A run with a newer anchor has no state of an earlier thread."""
+    allows_creation: bool
+    """Whether a new run may have found the thread missing, and the store has not seen the thread since."""
 
 
 class Thread:
@@ -95,6 +122,16 @@ class Thread:
         """Return a checkpoint without reading its pending writes."""
         item = await anext(self._scan(_key_prefix(namespace, checkpoint_id) + _CHECKPOINT_SUFFIX), None)
         return item[0] if item else None
+
+    async def has_held(self, anchor: Anchor) -> bool:
+        """Return whether the anchor was stored in this thread, even if it has been pruned since."""
+        return await self._entries.has_held(_key_prefix(anchor.namespace, anchor.checkpoint_id) + _CHECKPOINT_SUFFIX)
+
+    async def starts_after(self, anchor: Anchor) -> bool:
+        """Return whether the anchor's namespace has checkpoints, and none of them is older than the anchor."""
+        if await anext(self.scan(anchor.namespace, before_id=anchor.checkpoint_id), None):
+            return False
+        return await anext(self.scan(anchor.namespace), None) is not None
 
     async def load_value(self, stored: StoredCheckpoint, channel: str) -> Serialized:
         """Return a checkpoint's value of one channel."""
@@ -174,19 +211,46 @@ class ThreadStore:
         self._prefix = normalize_prefix(prefix)
         self._ttl_s = ttl_s
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._absences: dict[str, _Absence] = {}
+        """The records by stream path, oldest first."""
 
-    async def open(self, thread_id: str) -> Thread | None:
-        """Return the current state of a thread, or None if it does not exist."""
-        entries = StreamMap(self._client, self._to_path(thread_id))
-        return Thread(thread_id, entries) if await entries.refresh() else None
+    async def open(self, thread_id: str, *, may_start_run: bool = False) -> Thread | None:
+        """Return the current state of a thread, or None if it does not exist.
+
+        With ``may_start_run``, the writes of a run that starts after this call can create a missing thread.
+        """
+        path = self._to_path(thread_id)
+        entries = StreamMap(self._client, path)
+        if await entries.refresh():
+            self._mark_seen(path)
+            return Thread(thread_id, entries)
+        if may_start_run and not self._allows_creation(path):
+            self._record_absence(path, allows_creation=True)
+        return None
 
     @contextlib.asynccontextmanager
-    async def write(self, thread_id: str) -> AsyncIterator[Thread]:
-        """Open or create a thread. Writers in this process take turns, because their appends would conflict."""
+    async def write(self, thread_id: str, anchor: Anchor | None) -> AsyncIterator[Thread]:
+        """Open or create a thread. Writers in this process take turns, because their appends would conflict.
+
+        Raises:
+            StreamNotFoundError: The anchor belongs to a thread that was deleted or has expired.
+        """
+        path = self._to_path(thread_id)
         async with self._locks.setdefault(thread_id, asyncio.Lock()):
-            entries = StreamMap(self._client, self._to_path(thread_id))
-            await entries.create(_encode(thread_id), self._ttl_s)
-            yield Thread(thread_id, entries)
+            thread = await self.open(thread_id)
+            if anchor is not None and not await self._accepts(path, thread, anchor):
+                # The run may have started another step already. This record rejects the writes of that step too.
+                self._record_absence(path, allows_creation=self._allows_creation(path))
+                raise StreamNotFoundError(
+                    f"cannot save thread {thread_id!r}: its checkpoint {anchor.checkpoint_id} was deleted or has "
+                    "expired; start a new run without a checkpoint_id, and keep ttl_s above the longest step"
+                )
+            if thread is None:
+                entries = StreamMap(self._client, path)
+                await entries.create(_encode(thread_id), self._ttl_s)
+                self._mark_seen(path)
+                thread = Thread(thread_id, entries)
+            yield thread
 
     async def delete(self, thread_id: str) -> None:
         """Delete a thread if it exists."""
@@ -204,6 +268,33 @@ class ThreadStore:
                 thread_id = name.decode(errors="surrogatepass")
                 if self._to_path(thread_id) == listed.path:  # Otherwise it belongs to a store with a longer prefix.
                     yield thread_id
+
+    async def _accepts(self, path: str, thread: Thread | None, anchor: Anchor) -> bool:
+        """Return whether a write belongs to the thread that exists now, or to a new one."""
+        if thread is not None and await thread.has_held(anchor):
+            return True
+        if anchor.is_stored:
+            return False
+        absence = self._absences.get(path)
+        if absence is not None and anchor.checkpoint_id < absence.since_id:
+            return False
+        if thread is None:
+            return self._allows_creation(path)
+        # Another run may have created the thread again.
+        return not await thread.starts_after(anchor)
+
+    def _allows_creation(self, path: str) -> bool:
+        return path in self._absences and self._absences[path].allows_creation
+
+    def _mark_seen(self, path: str) -> None:
+        if path in self._absences:
+            self._absences[path].allows_creation = False
+
+    def _record_absence(self, path: str, *, allows_creation: bool) -> None:
+        self._absences.pop(path, None)
+        self._absences[path] = _Absence(str(uuid6()), allows_creation)
+        if len(self._absences) > MAX_ABSENCES:
+            del self._absences[next(iter(self._absences))]
 
     def _to_path(self, thread_id: str) -> str:
         return self._prefix + to_segment(thread_id)

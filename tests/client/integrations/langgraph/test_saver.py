@@ -16,7 +16,7 @@ import pytest
 from langgraph.checkpoint.base import empty_checkpoint
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
-from durable_streams_client import Client, StreamNotFoundError, sync
+from durable_streams_client import Client, sync
 from durable_streams_client.integrations.langgraph import DurableStreamsSaver
 from tests.client.integrations.langgraph.conftest import Network
 
@@ -127,6 +127,7 @@ def test_writes_are_stored_once_after_unknown_outcome(
 
 
 def test_writes_may_precede_checkpoint_and_are_sorted_by_task_path(saver: DurableStreamsSaver) -> None:
+    assert saver.get_tuple(config()) is None  # Every run starts with this lookup.
     checkpoint = empty_checkpoint()
     target = {"configurable": {"thread_id": "t", "checkpoint_id": checkpoint["id"]}}
     saver.put_writes(target, [("x", 1), ("__error__", "first")], "a", "path-2")
@@ -150,15 +151,6 @@ def test_ttl_applies_to_one_stream_with_all_namespaces(client: sync.Client, save
     expiring.put_writes(put(expiring, config(), value="x" * 1000), [("value", 1)], "task")
     put(saver, config(namespace="child"))
     assert [(stream.path, stream.ttl_s) for stream in client.list()] == [("langgraph/t", 600)]
-
-
-def test_checkpoint_after_expiry_is_complete_or_rejected(saver: DurableStreamsSaver) -> None:
-    parent = put(saver, config(), document="x" * 1000)
-    saver.delete_thread("t")
-    metadata = {"source": "loop", "counters_since_delta_snapshot": {"log": (1, 1)}}
-    with pytest.raises(StreamNotFoundError, match="expired or was deleted during the run"):
-        saver.put(parent, empty_checkpoint(), metadata, {})
-    assert load_values(saver, put(saver, parent, {"document": "x" * 1000})) == {"document": "x" * 1000}
 
 
 def test_default_serializer_does_not_unpickle(client: sync.Client, saver: DurableStreamsSaver) -> None:

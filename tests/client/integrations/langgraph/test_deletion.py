@@ -1,0 +1,125 @@
+"""A deleted thread stays deleted, and a new run can reuse its ID."""
+
+import operator
+from collections.abc import Callable
+from typing import Annotated, Any, TypedDict
+
+import pytest
+from langgraph.checkpoint.base import empty_checkpoint
+
+from durable_streams_client import StreamNotFoundError, sync
+from durable_streams_client.integrations.langgraph import DurableStreamsSaver, threads
+from tests.client.integrations.langgraph.test_saver import config, put
+
+SECRET = "personal data"
+
+
+def put_checkpoint(saver: DurableStreamsSaver, parent: Any) -> None:
+    put(saver, parent, value=SECRET)
+
+
+def put_writes(saver: DurableStreamsSaver, parent: Any) -> None:
+    saver.put_writes(parent, [("value", SECRET)], "task")
+
+
+def put_subgraph(saver: DurableStreamsSaver, parent: Any) -> None:
+    checkpoint = {**empty_checkpoint(), "channel_values": {"value": SECRET}}
+    saver.put(config(namespace="child"), checkpoint, {"parents": {"": parent["configurable"]["checkpoint_id"]}}, {})
+
+
+def put_subgraph_writes(saver: DurableStreamsSaver, parent: Any) -> None:
+    child = unsaved_checkpoint("child")
+    child["configurable"]["checkpoint_map"] = {"": parent["configurable"]["checkpoint_id"]}
+    put_writes(saver, child)
+
+
+def unsaved_checkpoint(namespace: str = "") -> Any:
+    return {"configurable": {"thread_id": "t", "checkpoint_ns": namespace, "checkpoint_id": empty_checkpoint()["id"]}}
+
+
+def read_streams(client: sync.Client) -> dict[str, bytes]:
+    return {listed.path: client.stream(listed.path).read_all().data for listed in client.list()}
+
+
+@pytest.mark.parametrize("write", [put_checkpoint, put_writes, put_subgraph, put_subgraph_writes])
+def test_write_of_old_run_is_rejected(client: sync.Client, write: Callable[..., None]) -> None:
+    for meanwhile in ("nothing", "lookup", "new run"):
+        saver = DurableStreamsSaver(client)
+        saver.get_tuple(config())
+        parent = put(saver, config(), value=SECRET)
+        client.delete_prefix("langgraph/")
+        for writer in (saver, DurableStreamsSaver(client)):
+            if meanwhile == "lookup":
+                assert writer.get_tuple(config()) is None
+            elif meanwhile == "new run":
+                put(DurableStreamsSaver(client), config(), value="new")
+            before = read_streams(client)
+            with pytest.raises(StreamNotFoundError, match="was deleted or has expired"):
+                write(writer, parent)
+            assert read_streams(client) == before
+
+
+@pytest.mark.parametrize("write", [put_writes, put_subgraph, put_subgraph_writes])
+def test_new_run_can_write_before_its_first_checkpoint(client: sync.Client, write: Callable[..., None]) -> None:
+    saver = DurableStreamsSaver(client)
+    put(saver, config())
+    saver.delete_thread("t")
+    saver.get_tuple(config())
+    first = unsaved_checkpoint()
+    saver.get_tuple(config())  # A viewer polls the thread.
+    write(saver, first)
+    assert list(read_streams(client)) == ["langgraph/t"]
+
+
+def test_forgotten_absence_allows_no_creation(client: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "MAX_ABSENCES", 1)
+    saver = DurableStreamsSaver(client)
+    saver.get_tuple(config())
+    saver.get_tuple(config("other"))
+    with pytest.raises(StreamNotFoundError):
+        put_writes(saver, unsaved_checkpoint())
+
+
+def test_pruned_parent_is_rejected_only_for_delta_channels(client: sync.Client) -> None:
+    saver = DurableStreamsSaver(client)
+    parent = put(saver, config())
+    put(saver, parent)
+    saver.prune(["t"])
+    put(saver, parent)
+    metadata = {"source": "loop", "counters_since_delta_snapshot": {"log": (1, 1)}}
+    with pytest.raises(StreamNotFoundError, match="removed from the history"):
+        saver.put(parent, empty_checkpoint(), metadata, {})
+
+
+class State(TypedDict):
+    log: Annotated[list[str], operator.add]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("durability", ["sync", "async", "exit"])
+def test_running_graph_fails_and_new_run_starts_empty(client: sync.Client, durability: str) -> None:
+    from langgraph.graph import START, StateGraph
+    from langgraph.types import Command
+
+    saver = DurableStreamsSaver(client)
+
+    def delete(state: State) -> State:
+        if "delete" in state["log"]:
+            client.delete_prefix("langgraph/")
+        return {"log": []}
+
+    child = StateGraph(State).add_node("work", lambda _: {"log": ["work"]}).add_edge(START, "work")
+    nodes = [("delete", delete), ("child", child.compile(checkpointer=True))]
+    graph = StateGraph(State).add_sequence(nodes).add_edge(START, "delete").compile(checkpointer=saver)
+    graph.invoke({"log": [SECRET]}, config(), durability=durability)
+    with pytest.raises(StreamNotFoundError):
+        graph.invoke({"log": ["delete"]}, config(), durability=durability)
+    assert read_streams(client) == {}
+    assert set(graph.invoke({"log": ["new"]}, config(), durability=durability)["log"]) == {"new", "work"}
+
+    saver.delete_thread("t")
+    command = Command(update={"log": ["new"]}, goto="child")
+    assert set(graph.invoke(command, config(), durability=durability)["log"]) == {"new", "work"}
+
+    saver.prune(["t"])
+    graph.update_state(config(), None, as_node="__copy__")
