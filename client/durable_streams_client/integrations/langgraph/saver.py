@@ -191,8 +191,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
 
     async def _find(self, config: RunnableConfig) -> tuple[Thread, StoredCheckpoint, Sequence[Write]] | None:
         thread_id, namespace = _locate(config)
-        may_start_run = not namespace and not get_checkpoint_id(config)
-        thread = await self._threads.open(thread_id, may_start_run=may_start_run)
+        thread = await self._threads.look_up(thread_id, namespace)
         if thread and (item := await anext(thread.scan(namespace, get_checkpoint_id(config)), None)):
             return thread, *item
         return None

@@ -13,6 +13,7 @@ newer than the lookup in which their run found no thread. A store that has no re
 import asyncio
 import contextlib
 import hashlib
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -28,8 +29,8 @@ from durable_streams_client.integrations.langgraph.stream_map import CONTENT_TYP
 
 MAX_INLINE_VALUE_BYTES = 256
 """A channel value up to this size is repeated in each checkpoint, which is cheaper than a request to load it."""
-MAX_ABSENCES = 10_000
-"""The number of missing threads that a store remembers."""
+MAX_OBSERVED_THREADS = 10_000
+"""The number of recently used threads whose observations a store keeps."""
 _HASH_BYTES = 16
 _CHECKPOINT_SUFFIX = bytes(_HASH_BYTES)
 
@@ -75,13 +76,17 @@ class Anchor(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Absence:
-    """A store's record that a thread was missing."""
+class _Observations:
+    """What a store has observed of one thread. Times are in the form of checkpoint IDs."""
 
-    since_id: str
-    """A checkpoint ID from that time. A run with a newer anchor has no state of an earlier thread."""
-    allows_creation: bool
+    last_used_id: str
+    """The time of the last lookup or write."""
+    missing_since_id: str = ""
+    """The time at which the thread was missing. A run with an older anchor has state of an earlier thread."""
+    allows_creation: bool = False
     """Whether a new run may have found the thread missing, and the store has not seen the thread since."""
+    has_root_graph: bool = False
+    """Whether an outermost graph uses the thread. A subgraph can also run in a thread of its own."""
 
 
 class Thread:
@@ -211,22 +216,34 @@ class ThreadStore:
         self._prefix = normalize_prefix(prefix)
         self._ttl_s = ttl_s
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        self._absences: dict[str, _Absence] = {}
-        """The records by stream path, oldest first."""
+        self._observations: OrderedDict[str, _Observations] = OrderedDict()
+        """The observations by stream path, least recently used first."""
+        self._forgotten_id = ""
+        """The last use of any thread whose observations were evicted."""
 
-    async def open(self, thread_id: str, *, may_start_run: bool = False) -> Thread | None:
-        """Return the current state of a thread, or None if it does not exist.
+    async def open(self, thread_id: str) -> Thread | None:
+        """Return the current state of a thread, or None if it does not exist."""
+        entries = StreamMap(self._client, self._to_path(thread_id))
+        return Thread(thread_id, entries) if await entries.refresh() else None
 
-        With ``may_start_run``, the writes of a run that starts after this call can create a missing thread.
-        """
-        path = self._to_path(thread_id)
-        entries = StreamMap(self._client, path)
-        if await entries.refresh():
-            self._mark_seen(path)
-            return Thread(thread_id, entries)
-        if may_start_run and not self._allows_creation(path):
-            self._record_absence(path, allows_creation=True)
-        return None
+    async def look_up(self, thread_id: str, namespace: str) -> Thread | None:
+        """Open a thread for a graph that may be starting a run. If the thread is missing, that run can create it."""
+        thread = await self.open(thread_id)
+        observed = self._get_observations(thread_id)
+        if not namespace:
+            observed.has_root_graph = True
+        if thread is not None:
+            observed.allows_creation = False
+        elif not observed.allows_creation:
+            if not namespace:
+                observed.missing_since_id = _now_id()
+                observed.allows_creation = True
+            elif not observed.has_root_graph:
+                # The anchor will be a checkpoint of the outer graph, which is older than this lookup.
+                observed.missing_since_id = observed.last_used_id
+                observed.allows_creation = True
+        observed.last_used_id = _now_id()
+        return thread
 
     @contextlib.asynccontextmanager
     async def write(self, thread_id: str, anchor: Anchor | None) -> AsyncIterator[Thread]:
@@ -235,21 +252,22 @@ class ThreadStore:
         Raises:
             StreamNotFoundError: The anchor belongs to a thread that was deleted or has expired.
         """
-        path = self._to_path(thread_id)
         async with self._locks.setdefault(thread_id, asyncio.Lock()):
-            thread = await self.open(thread_id)
-            if anchor is not None and not await self._accepts(path, thread, anchor):
-                # The run may have started another step already. This record rejects the writes of that step too.
-                self._record_absence(path, allows_creation=self._allows_creation(path))
+            entries = StreamMap(self._client, self._to_path(thread_id))
+            thread = Thread(thread_id, entries)
+            exists = await entries.refresh()
+            observed = self._get_observations(thread_id)
+            observed.last_used_id = _now_id()
+            if anchor is not None and not await _accepts(thread if exists else None, observed, anchor):
+                # The run may have started another step already. This rejects the writes of that step too.
+                observed.missing_since_id = _now_id()
                 raise StreamNotFoundError(
                     f"cannot save thread {thread_id!r}: its checkpoint {anchor.checkpoint_id} was deleted or has "
                     "expired; start a new run without a checkpoint_id, and keep ttl_s above the longest step"
                 )
-            if thread is None:
-                entries = StreamMap(self._client, path)
+            if not exists:
                 await entries.create(_encode(thread_id), self._ttl_s)
-                self._mark_seen(path)
-                thread = Thread(thread_id, entries)
+            observed.allows_creation = False
             yield thread
 
     async def delete(self, thread_id: str) -> None:
@@ -269,35 +287,33 @@ class ThreadStore:
                 if self._to_path(thread_id) == listed.path:  # Otherwise it belongs to a store with a longer prefix.
                     yield thread_id
 
-    async def _accepts(self, path: str, thread: Thread | None, anchor: Anchor) -> bool:
-        """Return whether a write belongs to the thread that exists now, or to a new one."""
-        if thread is not None and await thread.has_held(anchor):
-            return True
-        if anchor.is_stored:
-            return False
-        absence = self._absences.get(path)
-        if absence is not None and anchor.checkpoint_id < absence.since_id:
-            return False
-        if thread is None:
-            return self._allows_creation(path)
-        # Another run may have created the thread again.
-        return not await thread.starts_after(anchor)
-
-    def _allows_creation(self, path: str) -> bool:
-        return path in self._absences and self._absences[path].allows_creation
-
-    def _mark_seen(self, path: str) -> None:
-        if path in self._absences:
-            self._absences[path].allows_creation = False
-
-    def _record_absence(self, path: str, *, allows_creation: bool) -> None:
-        self._absences.pop(path, None)
-        self._absences[path] = _Absence(str(uuid6()), allows_creation)
-        if len(self._absences) > MAX_ABSENCES:
-            del self._absences[next(iter(self._absences))]
+    def _get_observations(self, thread_id: str) -> _Observations:
+        path = self._to_path(thread_id)
+        observed = self._observations.setdefault(path, _Observations(self._forgotten_id))
+        self._observations.move_to_end(path)
+        if len(self._observations) > MAX_OBSERVED_THREADS:
+            _, evicted = self._observations.popitem(last=False)
+            self._forgotten_id = evicted.last_used_id
+        return observed
 
     def _to_path(self, thread_id: str) -> str:
         return self._prefix + to_segment(thread_id)
+
+
+async def _accepts(thread: Thread | None, observed: _Observations, anchor: Anchor) -> bool:
+    """Return whether a write belongs to the thread that exists now, or to a new one."""
+    if thread is not None and await thread.has_held(anchor):
+        return True
+    if anchor.is_stored or anchor.checkpoint_id < observed.missing_since_id:
+        return False
+    if thread is None:
+        return observed.allows_creation
+    return not await thread.starts_after(anchor)  # Another run may have created the thread again.
+
+
+def _now_id() -> str:
+    """Return a checkpoint ID that sorts between those that LangGraph generates before and after this call."""
+    return str(uuid6())
 
 
 def _key_prefix(namespace: str, checkpoint_id: str) -> bytes:

@@ -71,13 +71,16 @@ def test_new_run_can_write_before_its_first_checkpoint(client: sync.Client, writ
     assert list(read_streams(client)) == ["langgraph/t"]
 
 
-def test_forgotten_absence_allows_no_creation(client: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "MAX_ABSENCES", 1)
+def test_forgotten_thread_is_not_recreated(client: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "MAX_OBSERVED_THREADS", 1)
     saver = DurableStreamsSaver(client)
     saver.get_tuple(config())
+    parent = put(saver, config())
+    saver.delete_thread("t")
     saver.get_tuple(config("other"))
+    saver.get_tuple(config(namespace="child"))
     with pytest.raises(StreamNotFoundError):
-        put_writes(saver, unsaved_checkpoint())
+        put_subgraph(saver, parent)
 
 
 def test_pruned_parent_is_rejected_only_for_delta_channels(client: sync.Client) -> None:
@@ -123,3 +126,21 @@ def test_running_graph_fails_and_new_run_starts_empty(client: sync.Client, durab
 
     saver.prune(["t"])
     graph.update_state(config(), None, as_node="__copy__")
+
+
+@pytest.mark.slow
+def test_subgraph_with_its_own_thread_creates_it(client: sync.Client) -> None:
+    from langgraph.config import get_config
+    from langgraph.graph import START, StateGraph
+
+    saver = DurableStreamsSaver(client)
+    child = StateGraph(State).add_node("work", lambda _: {"log": ["work"]}).add_edge(START, "work").compile()
+
+    def call_child(state: State) -> Any:
+        return child.invoke(state, {"configurable": {**get_config()["configurable"], "thread_id": "child"}})
+
+    graph = StateGraph(State).add_node(call_child).add_edge(START, "call_child").compile(checkpointer=saver)
+    for _ in range(2):
+        graph.invoke({"log": []}, config())
+        assert list(read_streams(client)) == ["langgraph/child", "langgraph/t"]
+        saver.delete_thread("child")
