@@ -12,7 +12,7 @@ enforces this.
 - ``_internal``: encoding and retry helpers.
 - ``paths``, ``tokens``: the paths of tenants, and token minting.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
-- ``streams``: stream handles, producers, writer leases and consumers.
+- ``streams``: stream handles, producers, writer leases, job attempts and consumers.
 - ``subscriptions``: subscription handles, workers and webhook verification.
 - ``client``: the asyncio ``Client``.
 - ``_loop_thread``, ``_blocking``, ``sync``: the blocking API, which is generated on top of the first two.
@@ -33,6 +33,7 @@ from durable_streams_client.errors import (
     ForkSourceError,
     InvalidJsonError,
     InvalidRowError,
+    JobEndedError,
     LeaseExpiredError,
     LeaseNotHeldError,
     LeftoversError,
@@ -74,7 +75,9 @@ from durable_streams_client.errors import (
     WorkLostError,
 )
 from durable_streams_client.paths import tenant_prefix
+from durable_streams_client.streams.attempt import Attempt
 from durable_streams_client.streams.consumer import Consumer, FileOffsetStore, OffsetStore
+from durable_streams_client.streams.job import JobState
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import RetryPolicy, WorkItem
@@ -109,6 +112,7 @@ __all__ = [
     "START",
     "AdminError",
     "AppendResult",
+    "Attempt",
     "AuthenticationError",
     "BadRequestError",
     "Checkpoint",
@@ -126,6 +130,8 @@ __all__ = [
     "HeadResult",
     "InvalidJsonError",
     "InvalidRowError",
+    "JobEndedError",
+    "JobState",
     "LeaseExpiredError",
     "LeaseNotHeldError",
     "LeftoversError",

@@ -6,14 +6,14 @@ otherwise runs the asyncio method on the loop. A special method that a base clas
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import client
 from durable_streams_client._loop_thread import LoopThread, next_or_none
 from durable_streams_client.errors import ClientClosedError
-from durable_streams_client.streams import consumer, producer, stream
+from durable_streams_client.streams import attempt, consumer, producer, stream
 from durable_streams_client.subscriptions import attempts, claim, subscription, worker
 from durable_streams_client.types import AppendResult, Page
 
@@ -154,6 +154,23 @@ class Producer(Wrapper[producer.Producer]):
         (await append(data)).add_done_callback(on_done)
         self.loop.track(acknowledged)
         return acknowledged
+
+
+class Attempt(Wrapper[attempt.Attempt]):
+    """The only writer of a job's stream, for the duration of a ``with`` block. Created by ``Stream.attempt``.
+
+    Leaving the block normally completes the job and closes the stream. Entering the block, leaving it and every method
+    raise ``JobEndedError`` if the stream is closed or deleted. After ``LeaseExpiredError``, the job needs a retry.
+
+    Python cannot interrupt a blocking call. Pass the asynchronous form of a long call to ``run`` or ``iterate``, so
+    that a cancellation stops it.
+    """
+
+    def _run(self, work: Awaitable[T]) -> T:
+        return self.loop.run(self.inner.run(work))
+
+    def _iterate(self, source: AsyncIterable[T]) -> Iterator[T]:
+        return self.loop.iterate(self.inner.iterate(source))
 
 
 class Subscription(Wrapper[subscription.Subscription]):

@@ -207,6 +207,12 @@ class LeaseExpiredError(_OffsetError):
         self.closed = closed
 
 
+class JobEndedError(DurableStreamError):
+    """The stream of a job is closed or does not exist, so the job must stop and must not be retried."""
+
+    code = "job_ended"
+
+
 class LeaseNotHeldError(DurableStreamError):
     """The writer lease was never acquired, or was released."""
 

@@ -16,16 +16,18 @@ This module follows the asyncio API, but ``aclose`` is named ``close``, and it h
 Each client runs an event loop in a background thread, and several threads may share a client.
 """
 
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import datetime
 from types import TracebackType
 from typing import Any, Self
 
 from durable_streams_client import _blocking, client
+from durable_streams_client._blocking import T
 from durable_streams_client._loop_thread import LoopThread
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.streams.consumer import OffsetStore
+from durable_streams_client.streams.job import JobState
 from durable_streams_client.streams.producer import ProducerConfig
 from durable_streams_client.streams.stream import DEFAULT_MAX_TOTAL_BYTES
 from durable_streams_client.subscriptions.attempts import RetryPolicy
@@ -50,7 +52,17 @@ from durable_streams_client.types import (
     WriterLease,
 )
 
-__all__ = ["Claim", "Client", "Consumer", "DurableStreamError", "Producer", "Stream", "Subscription", "Worker"]
+__all__ = [
+    "Attempt",
+    "Claim",
+    "Client",
+    "Consumer",
+    "DurableStreamError",
+    "Producer",
+    "Stream",
+    "Subscription",
+    "Worker",
+]
 
 
 class Client(_blocking.Client):
@@ -717,7 +729,8 @@ class Stream(_blocking.Stream):
             auto_claim: Move to the next unused epoch if the first batch finds that ``epoch`` is taken.
             config: The batching and buffering settings. Defaults to ``ProducerConfig()``.
             lease: A producer lease, which the producer acquires and renews in the background. If it expires, the
-                cluster appends its final message and fences the producer, even one with ``auto_claim``.
+                cluster appends its final message and fences the producer, even one with ``auto_claim``. For a job
+                that may be retried, use ``attempt``.
             renew_stream_lease: Send heartbeats for the stream lease. By default, a producer without ``lease`` does so
                 if this handle has created the stream with a lease.
 
@@ -741,6 +754,41 @@ class Stream(_blocking.Stream):
                 )
             ),
         )
+
+    def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> "Attempt":
+        """Create an attempt of the job whose output this JSON stream holds. Use it as a context manager.
+
+        Entering the block waits until any earlier attempt has ended or lost its lease, and then tells readers to
+        discard the earlier output. It never creates the stream. To cancel the job, call ``close`` from any process.
+        An attempt needs the ``read`` and ``append`` scopes.
+
+        Args:
+            lease_s: The time in seconds, from 1 to 3,600, after which a dead or paused attempt is fenced.
+            retry_on: The exceptions after which the job will be retried. If any other ``Exception`` leaves the block,
+                the job fails and the stream is closed. Pass ``()`` for the last attempt.
+
+        Returns:
+            The attempt. It sends no request until the block is entered.
+
+        Raises:
+            ValueError: ``lease_s`` is out of range.
+        """
+        return Attempt(self.loop, self.loop.call(lambda: self.inner.attempt(lease_s=lease_s, retry_on=retry_on)))
+
+    def follow_job(self, *, resume: JobState | None = None) -> Iterator[JobState]:
+        """Follow a job that is written with ``attempt``, until its stream is closed.
+
+        Args:
+            resume: A state that an earlier call has yielded. Defaults to the start of the stream.
+
+        Yields:
+            The state after each change. It holds the whole output of the latest attempt, and none of earlier ones.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist or was deleted.
+            ValueError: The stream is not a JSON stream.
+        """
+        yield from self.loop.iterate(self.inner.follow_job(resume=resume))
 
 
 class Consumer(_blocking.Consumer):
@@ -988,6 +1036,73 @@ class Producer(_blocking.Producer):
             DurableStreamError: A batch failed, as for ``flush``.
         """
         self.loop.run(self.inner.aclose())
+
+    def __enter__(self) -> Self:
+        self.loop.run(self.inner.__aenter__())
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.loop.run(self.inner.__aexit__(exc_type, exc, traceback))
+
+
+class Attempt(_blocking.Attempt):
+    """The only writer of a job's stream, for the duration of a ``with`` block. Created by ``Stream.attempt``.
+
+    Leaving the block normally completes the job and closes the stream. Entering the block, leaving it and every method
+    raise ``JobEndedError`` if the stream is closed or deleted. After ``LeaseExpiredError``, the job needs a retry.
+
+    Python cannot interrupt a blocking call. Pass the asynchronous form of a long call to ``run`` or ``iterate``, so
+    that a cancellation stops it.
+    """
+
+    @property
+    def number(self) -> int:
+        """The number of this attempt, counted from 1. It is 0 until the block is entered."""
+        return self.inner.number
+
+    def append(self, message: Any) -> None:
+        """Add a message to the output. Waits for buffer space, but not for the commit.
+
+        Args:
+            message: A JSON-serializable value.
+
+        Raises:
+            TypeError, ValueError: ``message`` has no JSON form.
+            JobEndedError: The job was cancelled, or its stream was deleted.
+            LeaseExpiredError, ProducerFencedError: This attempt has lost its lease.
+            DurableStreamError: An earlier message could not be stored, as for ``Producer.flush``.
+        """
+        self.loop.run(self.inner.append(message))
+
+    def run(self, work: Awaitable[T]) -> T:
+        """Await ``work`` on the client's event loop, and cancel it as soon as the attempt stops.
+
+        Args:
+            work: A coroutine, such as ``model.ainvoke(prompt)``. It must not block the event loop.
+
+        Returns:
+            The result of ``work``.
+
+        Raises:
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        return self._run(work)
+
+    def iterate(self, source: AsyncIterable[T]) -> Iterator[T]:
+        """Iterate over ``source`` on the client's event loop, and cancel it as soon as the attempt stops.
+
+        Args:
+            source: An asynchronous iterable, such as ``graph.astream(inputs)``. It must not block the event loop.
+
+        Yields:
+            The items of ``source``.
+
+        Raises:
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        return self._iterate(source)
 
     def __enter__(self) -> Self:
         self.loop.run(self.inner.__aenter__())

@@ -78,6 +78,31 @@ export type PrefixEvent = StreamEvent | {
 } | {
     type: "listed";
 };
+export type JobState = {
+    status: "pending" | "running" | "interrupted" | "completed" | "failed" | "cancelled";
+    /**
+     * The number of the latest attempt, or 0 before the first one.
+     */
+    attempt: number;
+    /**
+     * The output of the latest attempt that has started.
+     */
+    messages: unknown[];
+    /**
+     * The offset up to which the stream has been read.
+     */
+    offset: string;
+};
+export type FollowJobOptions = {
+    /**
+     * A state that an earlier call has yielded. The default is the start of the stream.
+     */
+    resume?: JobState;
+    /**
+     * Ends the iteration.
+     */
+    signal?: AbortSignal;
+};
 export type Connection = {
     /**
      * Like the global `fetch`, but live reads under the stream root share one request.
@@ -92,6 +117,11 @@ export type Connection = {
      *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
      */
     followStream: (path: string, options?: FollowStreamOptions) => AsyncGenerator<StreamEvent, void, void>;
+    /**
+     * Yields the
+     * state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
+     */
+    followJob: (path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>;
     /**
      * The current state.
      */
@@ -140,12 +170,27 @@ export type Connection = {
  *   | {type: "listed"}} PrefixEvent
  */
 /**
+ * The status and the output of a job. It is `interrupted` while it waits for a retry.
+ * @typedef {object} JobState
+ * @property {"pending" | "running" | "interrupted" | "completed" | "failed" | "cancelled"} status
+ * @property {number} attempt The number of the latest attempt, or 0 before the first one.
+ * @property {unknown[]} messages The output of the latest attempt that has started.
+ * @property {string} offset The offset up to which the stream has been read.
+ */
+/**
+ * @typedef {object} FollowJobOptions
+ * @property {JobState} [resume] A state that an earlier call has yielded. The default is the start of the stream.
+ * @property {AbortSignal} [signal] Ends the iteration.
+ */
+/**
  * @typedef {object} Connection
  * @property {typeof fetch} fetch Like the global `fetch`, but live reads under the stream root share one request.
  * @property {(prefix: string, options?: FollowOptions) => AsyncGenerator<PrefixEvent, void, void>} follow Yields the
  *   events of all streams whose path starts with `prefix`. Throws a `ReadError` if the server refuses the prefix.
  * @property {(path: string, options?: FollowStreamOptions) => AsyncGenerator<StreamEvent, void, void>} followStream
  *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
+ * @property {(path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>} followJob Yields the
+ *   state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
  * @property {ConnectionState} state The current state.
  */
 /** An error that the server reported for a read. */

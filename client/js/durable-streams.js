@@ -81,12 +81,29 @@ const EVENT_OVERHEAD = 100;
  */
 
 /**
+ * The status and the output of a job. It is `interrupted` while it waits for a retry.
+ * @typedef {object} JobState
+ * @property {"pending" | "running" | "interrupted" | "completed" | "failed" | "cancelled"} status
+ * @property {number} attempt The number of the latest attempt, or 0 before the first one.
+ * @property {unknown[]} messages The output of the latest attempt that has started.
+ * @property {string} offset The offset up to which the stream has been read.
+ */
+
+/**
+ * @typedef {object} FollowJobOptions
+ * @property {JobState} [resume] A state that an earlier call has yielded. The default is the start of the stream.
+ * @property {AbortSignal} [signal] Ends the iteration.
+ */
+
+/**
  * @typedef {object} Connection
  * @property {typeof fetch} fetch Like the global `fetch`, but live reads under the stream root share one request.
  * @property {(prefix: string, options?: FollowOptions) => AsyncGenerator<PrefixEvent, void, void>} follow Yields the
  *   events of all streams whose path starts with `prefix`. Throws a `ReadError` if the server refuses the prefix.
  * @property {(path: string, options?: FollowStreamOptions) => AsyncGenerator<StreamEvent, void, void>} followStream
  *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
+ * @property {(path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>} followJob Yields the
+ *   state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
  * @property {ConnectionState} state The current state.
  */
 
@@ -149,10 +166,41 @@ export function connect(options) {
     follow: (prefix, { include = "data", offset, signal } = {}) =>
       iterate(new PrefixRead(getMultiplexer, prefix, include, offset), signal),
     followStream: (path, { offset, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset), signal),
+    followJob: (path, { resume, signal } = {}) =>
+      toJobStates(iterate(new EventRead(getMultiplexer, path, resume?.offset), signal), resume),
     get state() {
       return transport.state;
     },
   };
+}
+
+/**
+ * Yield the state of a job after each event of its stream. See docs/reference/http.md#job-streams.
+ * @param {AsyncIterable<StreamEvent>} events
+ * @param {JobState} state
+ * @returns {AsyncGenerator<JobState, void, void>}
+ */
+async function* toJobStates(events, state = { status: "pending", attempt: 0, messages: [], offset: "-1" }) {
+  for await (const event of events) {
+    if (event.type === "closed") {
+      if (state.status !== "completed" && state.status !== "failed") yield { ...state, status: "cancelled" };
+      return;
+    }
+    if (!Array.isArray(event.data)) throw new TypeError(`cannot follow the job ${event.path}: it is not a JSON stream`);
+    state = { ...state, messages: [...state.messages], offset: event.offset };
+    for (const message of /** @type {any[]} */ (event.data)) {
+      if (message?.$attempt === undefined) {
+        state.messages.push(message);
+      } else if (message.status === undefined) {
+        state.messages.push(message.output);
+      } else {
+        state.status = message.status;
+        state.attempt = message.$attempt;
+        if (message.status === "running") state.messages = [];
+      }
+    }
+    yield state;
+  }
 }
 
 /**

@@ -7,6 +7,7 @@
 - ``paging``: page-by-page reads up to the tail.
 - ``prefix``: the events of all streams under a prefix, for ``Client.follow_prefix``.
 - ``lease``: acquisition and renewal of a producer's writer lease.
+- ``attempt``, ``job``: ``Attempt``, the writer of a job that may be retried, and the format of its stream.
 - ``handle``: the protocol through which these use a ``Stream`` without importing it.
 
 Depends on ``transport`` and lower layers.

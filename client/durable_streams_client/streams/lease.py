@@ -56,7 +56,7 @@ class LeaseKeeper:
         session: Session,
         stream: StreamHandle,
         on_acquired: Callable[[LeaseHolder], None],
-        on_rejected: Callable[[DurableStreamError], None],
+        on_rejected: Callable[[DurableStreamError], object],
     ) -> None:
         """Initialize the keeper. Call ``keep`` or ``acquire`` to start it.
 

@@ -9,7 +9,9 @@ from uuid import uuid4
 
 from durable_streams_client._internal.encoding import encode, encode_final_message, encode_metadata
 from durable_streams_client.errors import ResultTooLargeError
+from durable_streams_client.streams.attempt import Attempt
 from durable_streams_client.streams.consumer import Consumer, OffsetStore
+from durable_streams_client.streams.job import JobState, apply_page
 from durable_streams_client.streams.lease import StreamLease, renew_lease
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
@@ -487,7 +489,8 @@ class Stream:
             auto_claim: Move to the next unused epoch if the first batch finds that ``epoch`` is taken.
             config: The batching and buffering settings. Defaults to ``ProducerConfig()``.
             lease: A producer lease, which the producer acquires and renews in the background. If it expires, the
-                cluster appends its final message and fences the producer, even one with ``auto_claim``.
+                cluster appends its final message and fences the producer, even one with ``auto_claim``. For a job
+                that may be retried, use ``attempt``.
             renew_stream_lease: Send heartbeats for the stream lease. By default, a producer without ``lease`` does so
                 if this handle has created the stream with a lease.
 
@@ -515,6 +518,47 @@ class Stream:
             config=config,
             lease=lease or stream_lease,
         )
+
+    def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> "Attempt":
+        """Create an attempt of the job whose output this JSON stream holds. Use it as a context manager.
+
+        Entering the block waits until any earlier attempt has ended or lost its lease, and then tells readers to
+        discard the earlier output. It never creates the stream. To cancel the job, call ``close`` from any process.
+        An attempt needs the ``read`` and ``append`` scopes.
+
+        Args:
+            lease_s: The time in seconds, from 1 to 3,600, after which a dead or paused attempt is fenced.
+            retry_on: The exceptions after which the job will be retried. If any other ``Exception`` leaves the block,
+                the job fails and the stream is closed. Pass ``()`` for the last attempt.
+
+        Returns:
+            The attempt. It sends no request until the block is entered.
+
+        Raises:
+            ValueError: ``lease_s`` is out of range.
+        """
+        return Attempt(self._session, self, lease_s, retry_on)
+
+    async def follow_job(self, *, resume: JobState | None = None) -> AsyncIterator[JobState]:
+        """Follow a job that is written with ``attempt``, until its stream is closed.
+
+        Args:
+            resume: A state that an earlier call has yielded. Defaults to the start of the stream.
+
+        Yields:
+            The state after each change. It holds the whole output of the latest attempt, and none of earlier ones.
+
+        Raises:
+            StreamNotFoundError: The stream does not exist or was deleted.
+            ValueError: The stream is not a JSON stream.
+        """
+        state = resume or JobState()
+        async with self.consume(state.offset) as pages:
+            async for page in pages:
+                state = apply_page(state, page)
+                yield state
+        if state.status not in ("completed", "failed"):
+            yield replace(state, status="cancelled")
 
     async def get_content_type(self, timeout_s: float | None = None) -> str:
         """Return the stream's content type, fetching it if the handle does not have it yet.

@@ -378,6 +378,30 @@ test("followStream resumes, ends with its stream, and throws an error", async ()
   assert.equal(missing[0].status, 404);
 });
 
+test("followJob discards the output of earlier attempts, also after resuming", async () => {
+  const { followJob } = open();
+  const marker = ($attempt, status) => ({ $attempt, status });
+  const states = collectFrom(followJob("a", { signal: stop.signal }));
+  let request = await nextRequest();
+  await request.start("a");
+  await request.sendPage("a", [marker(1, "running"), "old", marker(1, "interrupted")], "1");
+  const imitation = marker(9, "running");
+  await request.sendPage("a", [marker(2, "running"), null, { $attempt: 2, output: imitation }], "2");
+  await request.sendPage("a", "", "2", { streamClosed: true });
+  assert.deepEqual(states, [
+    { status: "interrupted", attempt: 1, messages: ["old"], offset: "1" },
+    { status: "running", attempt: 2, messages: [null, imitation], offset: "2" },
+    { status: "cancelled", attempt: 2, messages: [null, imitation], offset: "2" },
+  ]);
+
+  const resumed = collectFrom(followJob("a", { signal: stop.signal, resume: states[1] }));
+  request = await nextRequest();
+  assert.deepEqual(offsets(request), ["a?data_encoding=base64@2"]);
+  await request.send("a", "open", JSON_FORMAT);
+  await request.sendPage("a", ["end", marker(2, "completed")], "3", { streamClosed: true });
+  assert.deepEqual(resumed, [{ status: "completed", attempt: 2, messages: [null, imitation, "end"], offset: "3" }]);
+});
+
 const FIREWALLS = {
   "status 403": (request) => request.respond(403),
   "status 413": (request) => request.respond(413),

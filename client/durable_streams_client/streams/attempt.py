@@ -1,0 +1,340 @@
+"""One attempt of a job that a task queue may deliver several times.
+
+All attempts of a job use one producer ID, and the number of an attempt is its epoch. Each attempt holds a producer
+lease, whose expiry fences it and appends its ``interrupted`` marker in one step.
+
+An attempt starts only after it has read that marker of its predecessor, so the marker cannot land in its output. It
+never takes over a lease that is still held, because a delivery that was delayed looks exactly like a retry.
+
+Attempts that start concurrently choose the same number. The stream stores only one first batch per epoch, so the random
+ID in the stored ``running`` marker names the winner, even if a response was lost.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable
+from types import TracebackType
+from typing import Any, Self, TypeVar
+from uuid import uuid4
+
+from durable_streams_client._internal.encoding import SerializedJson, encode_json
+from durable_streams_client.errors import (
+    ClientClosedError,
+    DurableStreamError,
+    JobEndedError,
+    LeaseExpiredError,
+    LeaseNotHeldError,
+    OutcomeUnknownError,
+    ProducerFencedError,
+    StreamClosedError,
+    StreamNotFoundError,
+)
+from durable_streams_client.streams.consumer import Consumer
+from durable_streams_client.streams.handle import StreamHandle
+from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, escape_output, is_marker
+from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
+from durable_streams_client.streams.producer import Producer, ProducerConfig
+from durable_streams_client.transport.session import Session
+from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds, WriterLease, is_json
+
+T = TypeVar("T")
+
+PRODUCER_ID = "$attempt"
+WATCH_RETRY_DELAY_S = 1.0
+_END = object()
+"""The last item in the queue of ``Attempt.iterate``."""
+
+
+class Attempt:
+    """The only writer of a job's stream, for the duration of an ``async with`` block. Created by ``Stream.attempt``.
+
+    ::
+
+        async with stream.attempt() as attempt:
+            async for token in attempt.iterate(model.astream(prompt)):
+                await attempt.append(token.text)
+
+    Leaving the block normally completes the job and closes the stream. Entering the block, leaving it and every method
+    raise ``JobEndedError`` if the stream is closed or deleted. After ``LeaseExpiredError``, the job needs a retry.
+    """
+
+    def __init__(
+        self, session: Session, stream: StreamHandle, lease_s: float, retry_on: tuple[type[Exception], ...]
+    ) -> None:
+        self._session = session
+        self._stream = stream
+        self._lease = WriterLease(lease_s)
+        self._retry_on = retry_on
+        self.number: int = 0
+        """The number of this attempt, counted from 1. It is 0 until the block is entered."""
+        self._producer: Producer | None = None
+        self._stream_lease = LeaseKeeper(session, stream, lambda _holder: None, self._stop)
+        self._tasks: set[asyncio.Future[Any]] = set()
+        """The watchers and the caller's work, which are cancelled when the attempt stops."""
+        self._failure: DurableStreamError | None = None
+
+    async def append(self, message: Any) -> None:
+        """Add a message to the output. Waits for buffer space, but not for the commit.
+
+        Args:
+            message: A JSON-serializable value.
+
+        Raises:
+            TypeError, ValueError: ``message`` has no JSON form.
+            JobEndedError: The job was cancelled, or its stream was deleted.
+            LeaseExpiredError, ProducerFencedError: This attempt has lost its lease.
+            DurableStreamError: An earlier message could not be stored, as for ``Producer.flush``.
+        """
+        producer = self._check_running()
+        try:
+            await producer.append(SerializedJson(encode_json(escape_output(self.number, message))))
+        except DurableStreamError as error:
+            raise self._stop(error) from None
+
+    async def run(self, work: Awaitable[T]) -> T:
+        """Await ``work`` on the client's event loop, and cancel it as soon as the attempt stops.
+
+        Args:
+            work: A coroutine, such as ``model.ainvoke(prompt)``. It must not block the event loop.
+
+        Returns:
+            The result of ``work``.
+
+        Raises:
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        task = self._spawn(work)
+        try:
+            await asyncio.wait([task])
+        finally:
+            task.cancel()
+        self._check_running()
+        return task.result()
+
+    async def iterate(self, source: AsyncIterable[T]) -> AsyncIterator[T]:
+        """Iterate over ``source`` on the client's event loop, and cancel it as soon as the attempt stops.
+
+        Args:
+            source: An asynchronous iterable, such as ``graph.astream(inputs)``. It must not block the event loop.
+
+        Yields:
+            The items of ``source``.
+
+        Raises:
+            DurableStreamError: The attempt has stopped, as for ``append``.
+        """
+        items: asyncio.Queue[Any] = asyncio.Queue()
+        task = self._spawn(_forward(source, items))
+        task.add_done_callback(lambda _task: items.put_nowait(_END))
+        try:
+            while (item := await items.get()) is not _END:
+                yield item
+                items.task_done()
+        finally:
+            task.cancel()
+        self._check_running()
+        task.result()
+
+    async def __aenter__(self) -> Self:
+        if self.number:
+            raise RuntimeError("this attempt has already started; call Stream.attempt() again for each attempt")
+        try:
+            await self._start()
+        except DurableStreamError as error:
+            raise _classify(error, self._stream.path) from None
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        assert self._producer is not None
+        try:
+            await self._cancel_tasks()
+            if exc is None:
+                await self._check_running().close_stream(build_marker(self.number, "completed"))
+            elif isinstance(exc, Exception):
+                await self._report_exception(self._producer, exc)
+        except DurableStreamError as error:
+            raise self._stop(error) from None
+        finally:
+            self._stop(ClientClosedError("this attempt has ended"))
+
+    async def _start(self) -> None:
+        head = await self._session.transport.head(self._stream.path, self._session.timeout(None))
+        if head.closed:
+            raise StreamClosedError("the stream is closed")
+        if not is_json(head.content_type):
+            raise ValueError(
+                f"cannot start an attempt: {self._stream.path!r} is a {head.content_type} stream; "
+                "create it with content_type='application/json'"
+            )
+        self._stream.content_type = head.content_type
+        markers = _MarkerReader(self._session, self._stream)
+        await markers.catch_up()
+        while self._producer is None:
+            await markers.wait_until_idle()
+            self._producer = await self._claim_next_number(markers)
+        self.number = self._producer.epoch
+        if head.lease_duration_s is not None:
+            self._stream_lease.keep(StreamLease(head.lease_duration_s))
+        self._spawn(self._watch_producer(self._producer))
+        self._spawn(self._watch_stream())
+
+    async def _claim_next_number(self, markers: "_MarkerReader") -> Producer | None:
+        """Return the producer of the next attempt, or None if a concurrent attempt has taken its number."""
+        number = markers.number + 1
+        marker = {**build_marker(number, "running"), "id": uuid4().hex}
+        producer = Producer(
+            self._session,
+            self._stream,
+            PRODUCER_ID,
+            number,
+            is_new_id=True,  # Accept a duplicate of the first batch. The stored marker shows whose it is.
+            auto_claim=False,
+            config=ProducerConfig(),
+            lease=WriterLease(self._lease.duration_s, build_marker(number, "interrupted")),
+        )
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(producer.abort)
+            with contextlib.suppress(ProducerFencedError, LeaseExpiredError, LeaseNotHeldError):
+                await producer.append(marker)
+                await producer.flush()
+            await markers.catch_up()
+            if markers.last == marker:
+                cleanup.pop_all()
+                return producer
+        if markers.number < number:
+            raise ProducerFencedError(
+                f"cannot start attempt {number} of {self._stream.path!r}: the number is taken, but its marker is "
+                "missing; do not trim the stream of an unfinished job",
+                number,
+            )
+        return None
+
+    async def _report_exception(self, producer: Producer, exc: Exception) -> None:
+        """Write the last marker, if that is possible in time. Otherwise the expiry of the lease writes one."""
+        with contextlib.suppress(DurableStreamError, TimeoutError):
+            async with asyncio.timeout(self._lease.duration_s):
+                if isinstance(exc, self._retry_on):
+                    await producer.release_lease(build_marker(self.number, "interrupted"))
+                else:
+                    await producer.close_stream(build_marker(self.number, "failed"))
+
+    async def _watch_producer(self, producer: Producer) -> None:
+        self._stop(await producer.wait_stopped())
+
+    async def _watch_stream(self) -> None:
+        """Stop the attempt when the stream is closed or deleted, without waiting for the next heartbeat."""
+        while self._failure is None:
+            try:
+                async with _consume(self._session, self._stream, NOW) as pages:
+                    async for _ in pages:
+                        pass
+            except StreamNotFoundError as error:
+                self._stop(error)
+            except DurableStreamError:  # The producer decides whether any other failure ends the attempt.
+                await asyncio.sleep(WATCH_RETRY_DELAY_S)
+            else:
+                self._stop(StreamClosedError("the stream is closed"))
+
+    def _spawn(self, work: Awaitable[T]) -> "asyncio.Future[T]":
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        if self._producer is None or self._failure is not None:
+            task.cancel()
+        return task
+
+    async def _cancel_tasks(self) -> None:
+        """Stop all background work except the producer, so that nothing mistakes the own close for a cancellation."""
+        self._stream_lease.stop()
+        if self._failure is None:  # Otherwise they are cancelled already, and must be left to clean up.
+            for task in self._tasks:
+                task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=self._lease.duration_s)
+
+    def _check_running(self) -> Producer:
+        if self._producer is None:
+            raise RuntimeError("this attempt has not started; use it as a context manager")
+        if self._failure is not None:
+            raise self._failure
+        return self._producer
+
+    def _stop(self, error: DurableStreamError) -> DurableStreamError:
+        """Stop the producer and cancel the work. Return the first reason for which the attempt has stopped."""
+        if self._failure is None:
+            assert self._producer is not None
+            self._failure = _classify(error, self._stream.path)
+            self._producer.abort()
+            self._stream_lease.stop()
+            for task in self._tasks:
+                task.cancel()
+        return self._failure
+
+
+class _MarkerReader:
+    """A reader that keeps the last marker of a job's stream. It raises ``StreamClosedError`` at the stream's end."""
+
+    def __init__(self, session: Session, stream: StreamHandle) -> None:
+        self._session = session
+        self._stream = stream
+        self._offset = START
+        self.last = build_marker(0, "pending")
+
+    @property
+    def number(self) -> int:
+        """The number of the latest attempt."""
+        return int(self.last[ATTEMPT_KEY])
+
+    async def catch_up(self) -> None:
+        """Read to the tail."""
+        timeout_s = self._session.timeout(None)
+        while True:
+            page = await self._session.transport.read(self._stream.path, self._offset, 0, timeout_s, ReadBounds())
+            self._apply(page)
+            if page.up_to_date:
+                return
+
+    async def wait_until_idle(self) -> None:
+        """Wait until no attempt is running."""
+        async with _consume(self._session, self._stream, self._offset) as pages:
+            while self.last["status"] == "running":
+                page = await anext(pages, None)
+                if page is None:
+                    raise StreamClosedError("the stream is closed")
+                self._apply(page)
+
+    def _apply(self, page: Page) -> None:
+        if page.closed:
+            raise StreamClosedError("the stream is closed")
+        self._offset = page.next_offset
+        for message in page.json():
+            if is_marker(message):
+                self.last = message
+
+
+def _consume(session: Session, stream: StreamHandle, offset: Offset) -> Consumer:
+    return Consumer(session, stream, offset, 0, ReadBounds(), None, stream.path, session.timeout(None))
+
+
+async def _forward(source: AsyncIterable[T], items: "asyncio.Queue[T]") -> None:
+    """Pass on one item at a time. One task drives ``source``, as its timeouts and context variables require."""
+    try:
+        async for item in source:
+            items.put_nowait(item)
+            await items.join()
+    finally:
+        if isinstance(source, AsyncGenerator):
+            await source.aclose()
+
+
+def _classify(error: DurableStreamError, path: str) -> DurableStreamError:
+    """Return a ``JobEndedError`` if ``error`` means that no attempt can write any more, and otherwise ``error``."""
+    match error.last_error if isinstance(error, OutcomeUnknownError) else error:
+        case StreamClosedError() | LeaseExpiredError(closed=True):
+            return JobEndedError(f"the job {path!r} has finished or was cancelled: its stream is closed")
+        case StreamNotFoundError():
+            return JobEndedError(f"the job {path!r} has no stream: it was deleted, or not created before the job ran")
+        case _:
+            return error

@@ -1,0 +1,325 @@
+"""Job attempts and their readers, against a real node in virtual time."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import Any
+
+import pytest
+
+from durable_streams_client import (
+    Attempt,
+    JobEndedError,
+    JobState,
+    LeaseExpiredError,
+    ProducerFencedError,
+    Stream,
+    StreamNotFoundError,
+    WriterLease,
+)
+from durable_streams_client.types import AppendRequest, AppendResult
+from tests.client.fake_transport import make_client
+from tests.client.streams.test_lease import JSON, LONG_S, contents, new_stream, on_every_route
+
+LEASE_S = 3
+
+pytestmark = pytest.mark.loop("virtual")
+
+
+class FaultyTransport:
+    """The transport of one worker. It awaits ``delay`` before each request and response, and may repeat appends."""
+
+    def __init__(self, stream: Stream, delay: Callable[[], Awaitable[object]], *, loses_responses: bool) -> None:
+        self._transport = stream._session.transport
+        self._delay = delay
+        self._loses_responses = loses_responses
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._transport, name)
+        return partial(self._call, method) if name in ("head", "read", "renew_lease") else method
+
+    def begin_append(self, request: AppendRequest, timeout_s: float) -> "asyncio.Future[AppendResult]":
+        return asyncio.ensure_future(self._append(request, timeout_s))
+
+    async def _append(self, request: AppendRequest, timeout_s: float) -> AppendResult:
+        result: AppendResult = await self._call(self._transport.begin_append, request, timeout_s)
+        if self._loses_responses:
+            result = replace(await self._call(self._transport.begin_append, request, timeout_s), resent=True)
+        return result
+
+    async def _call(self, method: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+        await self._delay()
+        result = await method(*arguments)
+        await self._delay()
+        return result
+
+
+def with_faults(stream: Stream, delay: Callable[[], Awaitable[object]], *, loses_responses: bool = False) -> Stream:
+    return make_client(FaultyTransport(stream, delay, loses_responses=loses_responses)).stream(stream.path)
+
+
+@contextlib.asynccontextmanager
+async def new_job(route: str = "grpc") -> AsyncIterator[Stream]:
+    async with new_stream(route) as stream:
+        await stream.create()
+        yield stream
+
+
+async def watch(stream: Stream, resume: JobState | None = None) -> list[JobState]:
+    return [state async for state in stream.follow_job(resume=resume)]
+
+
+async def final_state(stream: Stream, resume: JobState | None = None) -> tuple[str, int, list[Any]]:
+    state = (await watch(stream, resume))[-1]
+    return state.status, state.attempt, list(state.messages)
+
+
+async def write(stream: Stream, *messages: Any) -> None:
+    async with stream.attempt(lease_s=LEASE_S) as attempt:
+        for message in messages:
+            await attempt.append(message)
+            await asyncio.sleep(1)
+
+
+async def kill_attempt(stream: Stream) -> None:
+    """Start an attempt that writes one message and then vanishes."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0.5):
+            await write(stream, "partial")
+
+
+@on_every_route
+async def test_retry_replaces_output_of_dead_attempt(route: str) -> None:
+    async with new_job(route) as stream:
+        viewer = asyncio.create_task(watch(stream))
+        await kill_attempt(stream)
+        await write(stream, *"abcdefgh")  # This outlasts the dead attempt's lease.
+        states = await viewer
+        assert ("interrupted", ("partial",)) in [(state.status, state.messages) for state in states]
+        for resume in (None, *states[:-1]):
+            assert await final_state(stream, resume) == ("completed", 2, list("abcdefgh"))
+
+
+@on_every_route
+async def test_redelivery_waits_for_healthy_attempt_and_does_not_run(route: str) -> None:
+    async with new_job(route) as stream:
+        async with stream.attempt(lease_s=LEASE_S) as attempt:
+            redelivery = asyncio.create_task(write(stream, "duplicate"))
+            await asyncio.sleep(LONG_S)
+            await attempt.append("original")
+        for late in (redelivery, write(stream, "duplicate")):
+            with pytest.raises(JobEndedError, match="closed"):
+                await late
+        assert await final_state(stream) == ("completed", 1, ["original"])
+
+
+@pytest.mark.parametrize("loses_responses", [False, True])
+async def test_only_one_of_concurrent_attempts_runs(*, loses_responses: bool) -> None:
+    async with new_job() as stream:
+        worker = with_faults(stream, partial(asyncio.sleep, 0.1), loses_responses=loses_responses)
+        results = await asyncio.gather(*(write(worker, name, name) for name in "abc"), return_exceptions=True)
+        winner = "abc"[results.index(None)]
+        assert sum(isinstance(result, JobEndedError) for result in results) == 2
+        assert await final_state(stream) == ("completed", 1, [winner, winner])
+
+
+@on_every_route
+async def test_resumed_attempt_neither_writes_nor_fences_its_successor(route: str) -> None:
+    async with new_job(route) as stream:
+        is_running = asyncio.Event()
+        is_running.set()
+        zombie = asyncio.create_task(write(with_faults(stream, is_running.wait), *range(LONG_S)))
+        await asyncio.sleep(1.5)
+        is_running.clear()
+        async with stream.attempt() as attempt:
+            is_running.set()
+            with pytest.raises(ProducerFencedError):
+                await zombie
+            await attempt.append("new")
+        assert await final_state(stream) == ("completed", 2, ["new"])
+
+
+async def test_lost_lease_cancels_work_and_leaves_job_open() -> None:
+    async with new_job() as stream:
+        is_running = asyncio.Event()
+        is_running.set()
+
+        async def work() -> None:
+            async with with_faults(stream, is_running.wait).attempt(lease_s=LEASE_S, retry_on=()) as attempt:
+                is_running.clear()
+                asyncio.get_running_loop().call_later(LONG_S, is_running.set)
+                await attempt.run(asyncio.Event().wait())
+
+        with pytest.raises(LeaseExpiredError):
+            await work()
+        messages, is_closed = await contents(stream)
+        assert (messages[-1]["status"], is_closed) == ("interrupted", False)
+
+
+@on_every_route
+@pytest.mark.parametrize("ending", ["close", "delete"])
+@pytest.mark.parametrize("method", ["run", "iterate"])
+async def test_cancellation_stops_silent_call_without_heartbeat(route: str, ending: str, method: str) -> None:
+    is_called = asyncio.Event()
+    is_stopped = asyncio.Event()
+
+    async def call_model() -> None:
+        is_called.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            is_stopped.set()
+
+    async def stream_model() -> AsyncIterator[str]:
+        await call_model()
+        yield "never"
+
+    async def work(stream: Stream) -> None:
+        async with stream.attempt(lease_s=3600) as attempt:
+            await (attempt.run(call_model()) if method == "run" else anext(attempt.iterate(stream_model())))
+
+    async with new_job(route) as stream:
+        worker = asyncio.create_task(work(stream))
+        await is_called.wait()
+        await asyncio.sleep(LONG_S)
+        await getattr(stream, ending)()
+        with pytest.raises(JobEndedError):
+            await asyncio.wait_for(worker, 1)
+        assert is_stopped.is_set()
+        with pytest.raises(JobEndedError):
+            await write(stream, "retry")
+        if ending == "close":
+            assert await final_state(stream) == ("cancelled", 1, [])
+        else:
+            with pytest.raises(StreamNotFoundError):
+                await stream.head()
+
+
+async def test_cancellation_closes_source_while_caller_handles_an_item() -> None:
+    is_stopped = asyncio.Event()
+
+    async def stream_model() -> AsyncIterator[str]:
+        try:
+            yield "token"
+        finally:
+            is_stopped.set()
+
+    async def work(stream: Stream) -> None:
+        async with stream.attempt() as attempt:
+            async for token in attempt.iterate(stream_model()):
+                await stream.close()
+                await is_stopped.wait()
+                await attempt.append(token)
+
+    async with new_job() as stream:
+        with pytest.raises(JobEndedError):
+            await work(stream)
+
+
+@on_every_route
+async def test_exception_allows_immediate_retry_unless_it_is_final(route: str) -> None:
+    async def stream_model(error: Exception) -> AsyncIterator[str]:
+        yield str(error)
+        raise error
+
+    async def work(attempt: Attempt, error: Exception) -> None:
+        async with asyncio.timeout(1), attempt:
+            async for token in attempt.iterate(stream_model(error)):
+                await attempt.append(token)
+
+    async with new_job(route) as stream:
+        for error in (ConnectionError("transient"), ValueError("final")):
+            with pytest.raises(type(error)):
+                await work(stream.attempt(retry_on=(ConnectionError,)), error)
+        assert await final_state(stream) == ("failed", 2, ["final"])
+
+
+@on_every_route
+async def test_stream_lease_cancels_job_only_when_no_attempt_is_alive(route: str) -> None:
+    async with new_stream(route) as stream:
+        await stream.create(lease=WriterLease(2 * LEASE_S))
+        viewer = asyncio.create_task(watch(stream))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LONG_S), stream.attempt(lease_s=LEASE_S):
+                await asyncio.Event().wait()
+        assert [state.status for state in await viewer] == ["running", "interrupted", "cancelled"]
+        with pytest.raises(JobEndedError):
+            await write(stream)
+
+
+async def test_output_that_imitates_a_marker_is_delivered_unchanged() -> None:
+    output = [None, [1], {"$attempt": 9, "status": "running"}, {"$attempt": 1, "output": 2}, {"status": "failed"}]
+    async with new_job() as stream:
+        await write(stream, *output)
+        assert await final_state(stream) == ("completed", 1, output)
+
+
+async def test_rejects_stream_that_is_not_json() -> None:
+    async with new_stream("grpc") as stream:
+        await stream.create(content_type="text/plain")
+        with pytest.raises(ValueError, match=JSON):
+            await write(stream)
+
+
+async def test_rejects_stream_whose_markers_were_trimmed() -> None:
+    async with new_job() as stream:
+        await kill_attempt(stream)
+        await stream.trim(before=(await stream.head()).offset)
+        with pytest.raises(ProducerFencedError, match="do not trim"):
+            await write(stream)
+
+
+async def test_interleaved_attempts_leave_one_copy_of_the_output(seed: int) -> None:
+    random = Random(seed)
+    completions: list[int] = []
+
+    async def delay() -> None:
+        is_paused = random.random() < 0.06
+        await asyncio.sleep(random.uniform(0, 3 * LEASE_S) if is_paused else random.choice([0, 0.1]))
+
+    async def work(stream: Stream, worker: int, *, raises: bool) -> None:
+        async with stream.attempt(lease_s=LEASE_S) as attempt:
+            for index in range(4):
+                await attempt.append([attempt.number, worker, index])
+                await asyncio.sleep(0.5)
+            if raises:
+                raise ConnectionError
+        completions.append(worker)
+
+    async def deliver(stream: Stream, worker: int) -> None:
+        await asyncio.sleep(random.choice([0, 0, random.uniform(0, 10)]))
+        faulty = with_faults(stream, delay, loses_responses=random.random() < 0.3)
+        with contextlib.suppress(TimeoutError, ConnectionError, JobEndedError, LeaseExpiredError, ProducerFencedError):
+            async with asyncio.timeout(random.choice([None, random.uniform(0, 8)])):
+                await work(faulty, worker, raises=random.random() < 0.6)
+
+    async with new_job() as stream:
+        viewer = asyncio.create_task(watch(stream))
+        await asyncio.gather(*(deliver(stream, worker) for worker in range(5)))
+        with contextlib.suppress(JobEndedError):
+            await work(stream, 5, raises=False)
+        states = await viewer
+        log, _ = await contents(stream)
+        await asyncio.sleep(LONG_S)  # Let the delayed requests arrive.
+
+        running = None
+        workers: dict[int, int] = {}
+        for message in log:
+            if isinstance(message, list):
+                assert message[0] == running, "output lies outside its attempt"
+                assert workers.setdefault(message[0], message[1]) == message[1], "two workers share an attempt"
+            elif message["status"] == "running":
+                assert running is None, "an attempt has displaced one that held its lease"
+                running = message["$attempt"]
+            else:
+                assert running in (None, message["$attempt"]), "a final message lies inside another attempt"
+                running = None
+        number = states[-1].attempt
+        assert completions in ([], [workers[number]])  # A worker may die before it learns of its success.
+        for resume in (None, random.choice(states[:-1])):
+            expected = [[number, workers[number], index] for index in range(4)]
+            assert await final_state(stream, resume) == ("completed", number, expected)
+        assert states[-1].messages == tuple(expected)
