@@ -163,7 +163,7 @@ class Attempt(Wrapper[attempt.Attempt]):
     raise ``JobEndedError`` if the stream is closed or deleted. After ``LeaseExpiredError``, the job needs a retry.
 
     Python cannot interrupt a blocking call. Pass the asynchronous form of a long call to ``run`` or ``iterate``, so
-    that a cancellation stops it.
+    that a cancellation stops it. It runs on the client's background thread, and must not call blocking methods.
     """
 
     def _run(self, work: Awaitable[T]) -> T:

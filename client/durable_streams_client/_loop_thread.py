@@ -68,13 +68,19 @@ class LoopThread:
         except CancelledError:
             raise ClientClosedError("this client was closed during the call") from None
 
+    async def run_async(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the loop and await its result. The caller may be on any event loop, including this one."""
+        if self._is_current_thread():
+            return await coroutine
+        return await asyncio.wrap_future(self.submit(coroutine))
+
     def call(self, function: Callable[[], T]) -> T:
         """Call a function on the loop's thread, directly if that is the current thread."""
 
         async def invoke() -> T:
             return function()
 
-        return function() if threading.current_thread() is self._thread else self.run(invoke())
+        return function() if self._is_current_thread() else self.run(invoke())
 
     def iterate(self, iterable: AsyncIterable[T]) -> Iterator[T]:
         """Yield the items of an async iterable, fetching each one on the loop."""
@@ -89,7 +95,7 @@ class LoopThread:
 
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
         """Schedule a coroutine on the loop. The loop's own thread must not do this: waiting would deadlock it."""
-        if threading.current_thread() is self._thread:
+        if self._is_current_thread():
             coroutine.close()
             raise RuntimeError("an acknowledgement callback must not call blocking methods; use another thread")
         if self._pid != os.getpid():
@@ -107,6 +113,9 @@ class LoopThread:
                 thread.start()
                 atexit.register(self.close)
             return asyncio.run_coroutine_threadsafe(coroutine, self._running[0])
+
+    def _is_current_thread(self) -> bool:
+        return threading.current_thread() is self._thread
 
     def close(self) -> None:
         """Cancel all tasks, stop the thread and fail the tracked futures."""

@@ -7,6 +7,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator
 from typing import Any
+from uuid import uuid4
 
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessageChunk
@@ -14,6 +15,7 @@ from langchain_core.outputs import ChatGenerationChunk
 from langgraph.graph import START, MessagesState, StateGraph
 
 from durable_streams_client import DurableStreamError
+from durable_streams_client.integrations.langgraph import DurableStreamsSaver
 from durable_streams_client.sync import Client
 
 
@@ -42,11 +44,13 @@ def main(target: str, token: str, path: str, silent_after: str) -> None:
     async def answer(state: Any) -> dict[str, Any]:
         return {"messages": [await SlowModel(silent_after=int(silent_after)).ainvoke(state["messages"])]}
 
-    graph = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer").compile()
+    builder = StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
     with Client(target, token=token) as client:
+        graph = builder.compile(checkpointer=DurableStreamsSaver(client))
         try:
             with client.stream(path).attempt(lease_s=3) as attempt:
-                for chunk, _ in attempt.iterate(graph.astream({"messages": ["count"]}, stream_mode="messages")):
+                config = {"configurable": {"thread_id": uuid4().hex}}
+                for chunk, _ in attempt.iterate(graph.astream({"messages": ["count"]}, config, stream_mode="messages")):
                     attempt.append(chunk.content)
         except DurableStreamError as error:
             print(type(error).__name__)

@@ -40,7 +40,7 @@ class Job:
 
     def start_worker(self, silent_after: int) -> Process:
         """Start a worker, and wait until readers have its first ``silent_after`` tokens."""
-        token = tokens.mint(KEY, read=self._path, append=self._path)
+        token = tokens.mint(KEY, read=self._path, append=self._path, all="langgraph/")
         command = [sys.executable, "-m", "tests.e2e.job_worker", self._target, token, self._path, str(silent_after)]
         worker = Process(command, clean_environment(), ROOT, self._folder / f"{uuid4().hex}.log")
         self._cleanup.callback(worker.kill)

@@ -1,6 +1,5 @@
 """The checkpointer: LangGraph's interface, and the serialization of its values."""
 
-import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -183,7 +182,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         return await self._run(self._get_delta_history(config, channels))
 
     async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return await asyncio.wrap_future(self._loop.submit(coroutine))
+        return await self._loop.run_async(coroutine)
 
     async def _get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         found = await self._find(config)
