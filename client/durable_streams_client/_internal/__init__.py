@@ -2,6 +2,7 @@
 
 - ``encoding``: converts user data and tokens to their wire form.
 - ``retry``: the retry rules, and exponential backoff with jitter.
+- ``tasks``: runs coroutines until the first one ends.
 
 Depends only on ``errors`` and ``types``.
 """

@@ -8,11 +8,11 @@ import signal
 import sys
 from functools import partial
 
+from durable_streams_client._internal.tasks import race
 from durable_streams_client.cli import common
 from durable_streams_client.cli.output import ProgressBar, printable
 from durable_streams_client.client import Client
 from durable_streams_client.postgres import PostgresConnector, SyncConfig, SyncStatus
-from durable_streams_client.postgres.tasks import race
 from durable_streams_common.log_format import JsonFormatter, TextFormatter
 
 _REDRAW_INTERVAL_S = 0.2

@@ -5,6 +5,7 @@ import logging
 
 import psycopg
 
+from durable_streams_client._internal.tasks import race
 from durable_streams_client.client import Client
 from durable_streams_client.errors import DurableStreamError, PostgresSyncError, QuotaExceededError, RetentionGoneError
 from durable_streams_client.postgres import preflight
@@ -12,7 +13,7 @@ from durable_streams_client.postgres.config import SyncConfig
 from durable_streams_client.postgres.session import Session
 from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus, get_unix_time_s
-from durable_streams_client.postgres.tasks import SessionInterruptedError, race
+from durable_streams_client.postgres.tasks import SessionInterruptedError
 
 _MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S = 0.1, 5.0
 _TRANSIENT_ERRORS = (

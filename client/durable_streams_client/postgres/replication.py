@@ -13,6 +13,7 @@ import psycopg
 from msgspec.structs import replace
 from psycopg import sql
 
+from durable_streams_client._internal.tasks import race
 from durable_streams_client.client import Client
 from durable_streams_client.errors import PermissionDeniedError
 from durable_streams_client.postgres.batching import RowChange, TransactionBuffer
@@ -36,7 +37,7 @@ from durable_streams_client.postgres.row_index import RowIndex
 from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus, get_unix_time_s
 from durable_streams_client.postgres.tables import TableTracker
-from durable_streams_client.postgres.tasks import SessionInterruptedError, race
+from durable_streams_client.postgres.tasks import SessionInterruptedError
 from durable_streams_client.postgres.writer import StreamWriter
 
 # The messages are specified in the chapter "Streaming Replication Protocol" of the PostgreSQL manual.

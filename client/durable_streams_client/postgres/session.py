@@ -6,6 +6,7 @@ import logging
 
 from msgspec.structs import replace
 
+from durable_streams_client._internal.tasks import race
 from durable_streams_client.client import Client
 from durable_streams_client.errors import PermissionDeniedError, StreamNotFoundError
 from durable_streams_client.postgres import preflight
@@ -20,7 +21,6 @@ from durable_streams_client.postgres.snapshot import Snapshotter
 from durable_streams_client.postgres.source import Source
 from durable_streams_client.postgres.status import SyncStatus
 from durable_streams_client.postgres.tables import TableTracker
-from durable_streams_client.postgres.tasks import race
 from durable_streams_client.postgres.writer import StreamWriter, check_writable
 
 log = logging.getLogger(__name__)

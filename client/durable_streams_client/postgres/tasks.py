@@ -1,8 +1,8 @@
 """Concurrency of the connector's long-running coroutines."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
 
 T = TypeVar("T")
 
@@ -11,20 +11,6 @@ _CONCURRENCY = 8
 
 class SessionInterruptedError(Exception):
     """The connector must start a new session, because its view of the streams or the database is out of date."""
-
-
-async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
-    """Run coroutines until one returns or raises, then cancel the others and wait for them."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    for task in tasks:
-        if task in done:
-            task.result()
 
 
 async def for_each(items: Iterable[T], action: Callable[[T], Awaitable[object]]) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count, islice
 
+from durable_streams_client._internal.tasks import race
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
     AuthenticationError,
@@ -37,7 +38,7 @@ from durable_streams_client.postgres.position import (
     read_position,
 )
 from durable_streams_client.postgres.status import SyncStatus
-from durable_streams_client.postgres.tasks import SessionInterruptedError, for_each, race
+from durable_streams_client.postgres.tasks import SessionInterruptedError, for_each
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.types import HeadResult, Offset, is_json
 

@@ -1,0 +1,19 @@
+"""Concurrent execution of coroutines."""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+
+async def race(*coroutines: Coroutine[Any, Any, object]) -> None:
+    """Run coroutines until one returns or raises, then cancel the others and wait for them."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for task in tasks:
+        if task in done:
+            task.result()
