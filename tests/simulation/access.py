@@ -73,6 +73,8 @@ class AuthorizedStreams:
         await self.admit(pb.ReadRequest(path=path))
         return await self._streams.read(path, at, max_bytes)
 
-    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
         await self.admit(pb.ListRequest(prefix=prefix, forks_of=forks_of))
-        return await self._streams.list_streams(prefix, after, limit, forks_of)
+        return await self._streams.list_streams(prefix, after, limit, forks_of, descending=descending)

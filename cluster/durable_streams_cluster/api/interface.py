@@ -251,7 +251,7 @@ class Listing(msgspec.Struct, frozen=True):
 
 
 class ListingChanges(msgspec.Struct, frozen=True):
-    """The paths of the streams that one shard has created or deleted up to an index of its log."""
+    """The paths that one shard has created, deleted, closed or given new user metadata, up to an index of its log."""
 
     index: int
     paths: list[str] | None
@@ -417,11 +417,14 @@ class StreamService(ReadSource, Protocol):
         """Return a stream's metadata without renewing its TTL (PROTOCOL 5.5)."""
         ...
 
-    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
-        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and follow ``after`` in the listing.
 
-        Paths are in UTF-8 byte order. Deleted streams are omitted. So are internal streams, unless ``prefix`` starts
-        with ``RESERVED_PREFIX``. The page ends early if it would exceed ``MAX_LISTING_BYTES``.
+        Paths are in UTF-8 byte order, which ``descending`` reverses. Deleted streams are omitted. So are internal
+        streams, unless ``prefix`` starts with ``RESERVED_PREFIX``. The page ends early if it would exceed
+        ``MAX_LISTING_BYTES``.
 
         If ``forks_of`` is set, only the direct and indirect forks of that path are listed, even if the streams between
         them are deleted. A page may then end early, or be empty, although more follow.

@@ -34,6 +34,12 @@ class StreamCreated(msgspec.Struct, frozen=True):
     """Whether a listing has found the stream. Otherwise it was created after the watch had started."""
 
 
+class StreamChanged(msgspec.Struct, frozen=True):
+    """A stream was created or closed, or got new user metadata. Only a watch that remembers nothing reports this."""
+
+    info: StreamInfo
+
+
 class StreamDeleted(msgspec.Struct, frozen=True):
     """A reported stream no longer exists."""
 
@@ -50,7 +56,7 @@ class Interrupted(msgspec.Struct, frozen=True):
     error: ClusterError
 
 
-PrefixEvent = StreamCreated | StreamDeleted | Listed | Interrupted
+PrefixEvent = StreamCreated | StreamChanged | StreamDeleted | Listed | Interrupted
 Emit = Callable[[PrefixEvent], Awaitable[None]]
 
 
@@ -76,7 +82,8 @@ class PrefixWatch:
             streams: The streams of all shards.
             prefix: The start of the paths. The caller must be authorized to list it.
             known: The stream ID of each path that the client already knows. Every path must start with ``prefix``. If
-                None, the watch remembers nothing. It then reports only changes, and may repeat them.
+                None, the watch remembers nothing. It then reports the current state of each path that changes,
+                and may repeat it.
             capacity: The result of ``create_known_streams_limit``.
         """
         self._streams = streams
@@ -170,7 +177,7 @@ class PrefixWatch:
     async def _report(self, path: str, info: StreamInfo | None, emit: Emit, *, is_from_listing: bool = False) -> None:
         known = self._known
         if known is None:
-            await emit(StreamDeleted(path) if info is None else StreamCreated(info, is_from_listing))
+            await emit(StreamDeleted(path) if info is None else StreamChanged(info))
             return
         if path in known and (info is None or info.stream_id != known[path]):
             del known[path]

@@ -245,9 +245,13 @@ def validate_list_request(prefix: str, after: str, limit: int) -> int:
     return limit or DEFAULT_LIST_LIMIT
 
 
-def decode_known_streams(request: pb.WatchPrefixRequest, limits: Limits) -> dict[str, str]:
-    """Validate a ``WatchPrefix`` request, and return the stream ID of each known path."""
+def decode_known_streams(request: pb.WatchPrefixRequest, limits: Limits) -> dict[str, str] | None:
+    """Validate a ``WatchPrefix`` request. Return the stream ID of each known path, or None with ``changes_only``."""
     validation.validate_prefix(request.prefix, "prefix", limits.max_path_bytes)
+    if request.changes_only:
+        if request.known:
+            raise BadRequest("known", "must be empty if changes_only is set")
+        return None
     for stream in request.known:
         if not validation.validate_path(stream.path, "known.path", limits.max_path_bytes).startswith(request.prefix):
             raise BadRequest("known.path", f"{stream.path!r} does not start with the prefix")

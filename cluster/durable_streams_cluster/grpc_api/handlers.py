@@ -231,7 +231,9 @@ class StreamsHandlers:
     async def list_streams(self, request: pb.ListRequest, principal: Principal) -> pb.ListResponse:
         """Return one page of the stream listing."""
         limit = codec.validate_list_request(request.prefix, request.after, request.limit)
-        listing = await self._joined.streams.list_streams(request.prefix, request.after, limit, request.forks_of)
+        listing = await self._joined.streams.list_streams(
+            request.prefix, request.after, limit, request.forks_of, descending=request.descending
+        )
         return codec.encode_list(listing.hide_fork_sources(principal.scopes.allows_listing))
 
     async def execute_prefix(self, request: prefixes.PrefixRequest, caller: Caller) -> pb.PrefixResponse:

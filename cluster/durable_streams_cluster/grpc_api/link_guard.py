@@ -156,10 +156,12 @@ class LinkGuard:
         """Return a stream's metadata."""
         return await self._streams.head(self._validate_path(path))
 
-    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
         """Return one page of the listing."""
         return await self._streams.list_streams(
-            prefix, after, codec.validate_list_request(prefix, after, limit), forks_of
+            prefix, after, codec.validate_list_request(prefix, after, limit), forks_of, descending=descending
         )
 
     def prefix_shards(self, prefix: str) -> Sequence[PrefixShard]:

@@ -8,6 +8,7 @@ from durable_streams_cluster.api.prefix_watch import (
     Listed,
     PrefixEvent,
     PrefixWatch,
+    StreamChanged,
     StreamCreated,
     StreamDeleted,
 )
@@ -63,6 +64,9 @@ def _encode_event(event: PrefixEvent, registry: LimitRegistry) -> pb.WatchPrefix
                 path=info.path, stream_id=info.stream_id, head=encode_head(info), is_from_listing=is_from_listing
             )
             return pb.WatchPrefixResponse(created=created)
+        case StreamChanged(info):
+            changed = pb.ChangedStream(path=info.path, stream_id=info.stream_id, head=encode_head(info))
+            return pb.WatchPrefixResponse(changed=changed)
         case StreamDeleted(path):
             return pb.WatchPrefixResponse(deleted=path)
         case Listed():

@@ -549,7 +549,9 @@ class HttpApp:
 
     async def _list(self, request: Request, _path: str, principal: Principal) -> Response:
         query = requests.decode_list(request.query)
-        listing = await self._streams.list_streams(query.prefix, query.after, query.limit, query.forks_of)
+        listing = await self._streams.list_streams(
+            query.prefix, query.after, query.limit, query.forks_of, descending=query.descending
+        )
         response = pages.listing(listing.hide_fork_sources(principal.scopes.allows_listing))
         return await self.compressor.negotiate(response, request.headers.get(b"accept-encoding"))
 

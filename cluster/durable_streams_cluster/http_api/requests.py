@@ -109,6 +109,7 @@ class ListRequest(msgspec.Struct, frozen=True):
     after: str
     limit: int
     forks_of: str = ""
+    descending: bool = False
 
 
 def decode_fork(headers: Headers, roots: Iterable[bytes], limits: Limits) -> Fork | None:
@@ -376,7 +377,7 @@ def decode_parameters(query: bytes, names: Sequence[str]) -> dict[str, str]:
 
 def decode_list(query: bytes) -> ListRequest:
     """Decode ``GET /v1/stream/``, which lists streams (a protocol extension)."""
-    params = decode_parameters(query, ("prefix", "after", "limit", "forks_of"))
+    params = decode_parameters(query, ("prefix", "after", "limit", "order", "forks_of"))
     if params.get("prefix", "").startswith(RESERVED_PREFIX):
         raise BadRequest("prefix", "begins with __ds, which is reserved for control APIs", "not_found")
     limit = params.get("limit", str(DEFAULT_LIST_LIMIT))
@@ -384,4 +385,13 @@ def decode_list(query: bytes) -> ListRequest:
         raise BadRequest("limit", f"must be a number from 1 to {MAX_LIST_LIMIT}")
     if params.get("forks_of") == "":  # A script that deletes the listed streams must not get all streams.
         raise BadRequest("forks_of", "must be the path of a stream")
-    return ListRequest(params.get("prefix", ""), params.get("after", ""), int(limit), params.get("forks_of", ""))
+    order = params.get("order", "asc")
+    if order not in ("asc", "desc"):
+        raise BadRequest("order", "must be asc or desc")
+    return ListRequest(
+        params.get("prefix", ""),
+        params.get("after", ""),
+        int(limit),
+        params.get("forks_of", ""),
+        descending=order == "desc",
+    )

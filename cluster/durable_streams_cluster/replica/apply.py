@@ -18,6 +18,7 @@ from durable_streams_cluster.streams.commands import (
     Append,
     Command,
     Create,
+    ExpireLease,
     ReplaceMetadata,
     Stamp,
     is_expensive_to_apply,
@@ -119,12 +120,14 @@ class Applier(Generic[W]):
                 outcomes += run_outcomes
                 if writes:
                     effects.changed_paths.append(group[0].path)
+                    if writes[-1].meta.closed:  # type: ignore[union-attr]  # The last write is the PutMeta.
+                        effects.listing_changes.append(group[0].path)
             else:
                 applied = state_machine.apply(store, group, stamp)
                 writes = applied.writes
                 outcomes.append(applied.outcome)
                 effects.changed_paths += applied.changed_paths
-                effects.listing_changes += _find_listing_changes(writes)
+                effects.listing_changes += _find_listing_changes(group, writes)
                 if writes and isinstance(group, Create | ReplaceMetadata) and group.user_metadata is not None:
                     effects.metadata_changes.append((group.path, group.user_metadata))
                 expensive_count += is_expensive_to_apply(group)
@@ -143,13 +146,18 @@ class Applier(Generic[W]):
         return expensive_count
 
 
-def _find_listing_changes(writes: Sequence[Write]) -> Iterator[str]:
-    """Yield the path of each stream that the writes create or delete. A stream with forks is only marked as deleted."""
+def _find_listing_changes(command: Command, writes: Sequence[Write]) -> Iterator[str]:
+    """Yield the path of each stream that a command creates, deletes or closes, or whose user metadata it replaces."""
     for write in writes:
         if type(write) is PutPath:
             yield write.path
-        elif type(write) is DropStream or (type(write) is PutMeta and write.meta.deleted):
+        elif type(write) is DropStream:
             yield write.meta.path
+        elif type(write) is PutMeta:
+            is_closed_by_expiry = type(command) is ExpireLease and write.meta.closed
+            # A stream with forks is only marked as deleted.
+            if write.meta.deleted or is_closed_by_expiry or type(command) is ReplaceMetadata:
+                yield write.meta.path
 
 
 def _group_appends(proposals: list[Proposal]) -> list[Command | list[Append]]:

@@ -77,7 +77,7 @@ class Effects(msgspec.Struct, Generic[W]):
     changed_paths: list[str] = []
     """Paths of the streams whose readers must be notified."""
     listing_changes: list[str] = []
-    """Paths of the streams that were created or deleted."""
+    """Paths of the streams that were created, deleted or closed, or whose user metadata was replaced."""
     waits_for_disk: bool = False
     """Whether a committed entry was not applied because ``CountReady`` has held it back."""
     metadata_changes: list[tuple[str, str]] = []

@@ -120,7 +120,9 @@ class RequestExecutor:
             case Head():
                 result = await streams.head(request.path)
             case ListStreams():
-                result = await streams.list_streams(request.prefix, request.after, request.limit, request.forks_of)
+                result = await streams.list_streams(
+                    request.prefix, request.after, request.limit, request.forks_of, descending=request.descending
+                )
             case ReadLastStreamId():
                 result = await streams.read_last_stream_id(request.path)
             case WaitForChanges():

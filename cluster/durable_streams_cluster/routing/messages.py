@@ -120,6 +120,7 @@ class ListStreams(_Message, frozen=True, tag=5):
     after: str
     limit: int
     forks_of: str = ""
+    descending: bool = False
     principal: str | None = msgspec.field(default_factory=current_principal.get)
 
 
@@ -164,7 +165,7 @@ class ReadLastStreamId(_Message, frozen=True, tag=10):
 
 
 class WaitForChanges(_Message, frozen=True, tag=11):
-    """A poll for the streams that are created or deleted under a prefix; see ``PrefixShard``."""
+    """A poll for the streams that change under a prefix; see ``PrefixShard``."""
 
     id: int
     prefix: str

@@ -75,18 +75,20 @@ class Router:
         """Return a stream's metadata without renewing its TTL."""
         return await self._routes[path].head(path)
 
-    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
-        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``.
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and follow ``after`` in the listing.
 
         Raises:
             ClusterError: A shard that may store such a stream did not respond.
         """
         if self._is_on_one_shard(prefix):
-            return await self._routes[prefix].list_streams(prefix, after, limit, forks_of)
+            return await self._routes[prefix].list_streams(prefix, after, limit, forks_of, descending=descending)
         try:
             async with asyncio.timeout(QUEUE_TIMEOUT_S) as queue_timeout, self._merge_permits.permit(MAX_LISTING_BYTES):
                 queue_timeout.reschedule(None)
-                return await merge_listings(self.shards, prefix, after, limit, forks_of)
+                return await merge_listings(self.shards, prefix, after, limit, forks_of, descending=descending)
         except TimeoutError:
             raise Unavailable(
                 "earlier listings are still waiting for a slow or unavailable shard; retry later"

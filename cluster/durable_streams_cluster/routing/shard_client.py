@@ -221,9 +221,13 @@ class ShardClient:
         info: StreamInfo | NotFound | SoftDeleted = await self._query(lambda new: Head(new, path), _now_s())
         return info
 
-    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
-        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
-        listing: Listing = await self._query(lambda new: ListStreams(new, prefix, after, limit, forks_of), _now_s())
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and follow ``after`` in the listing."""
+        listing: Listing = await self._query(
+            lambda new: ListStreams(new, prefix, after, limit, forks_of, descending), _now_s()
+        )
         return listing
 
     def prefix_shards(self, prefix: str) -> Sequence[PrefixShard]:

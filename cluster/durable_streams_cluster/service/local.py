@@ -369,12 +369,14 @@ class LocalStreamService:
         except StorageError as error:
             raise self._group.fail(error) from error
 
-    async def list_streams(self, prefix: str, after: str, limit: int, forks_of: str = "") -> Listing:
-        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and follow ``after`` in the listing."""
         try:
             await self._read_barrier()
             async with self._listing_permits.permit(MAX_LISTING_BYTES):
-                return await self._list(prefix, after, limit, forks_of)
+                return await self._list(prefix, after, limit, forks_of, descending=descending)
         except StorageError as error:
             raise self._group.fail(error) from error
 
@@ -388,18 +390,20 @@ class LocalStreamService:
         else:
             await self._group.read_barrier()
 
-    async def _list(self, prefix: str, after: str, limit: int, forks_of: str) -> Listing:
+    async def _list(self, prefix: str, after: str, limit: int, forks_of: str, *, descending: bool) -> Listing:
         infos: list[ListedStream] = []
         page_bytes = filtered_count = 0
         while True:
             await asyncio.sleep(0)  # Also before the first slice, or a burst of short listings would never yield.
-            await self._prefetcher.load(plan_listing(prefix, after))
-            paths = self._view.paths(prefix, after, LIST_SLICE if forks_of else min(limit - len(infos), LIST_SLICE))
+            await self._prefetcher.load(plan_listing(prefix, after, descending=descending))
+            count = LIST_SLICE if forks_of else min(limit - len(infos), LIST_SLICE)
+            paths = self._view.paths(prefix, after, count, descending=descending)
             await self._prefetcher.load_all(plan_stream(self._view, path) for path in paths)
             for path in paths:
                 is_hidden = path.startswith(RESERVED_PREFIX) and not prefix.startswith(RESERVED_PREFIX)
                 if is_hidden:
-                    paths = [AFTER_RESERVED]  # The next batch starts after paths[-1], past all internal streams.
+                    # The next batch starts after paths[-1], past all internal streams.
+                    paths = [RESERVED_PREFIX if descending else AFTER_RESERVED]
                     break
                 if (stream := self._view.find_live(path)) is None:
                     continue

@@ -406,13 +406,17 @@ def parse_listing(key: bytes) -> tuple[str, int]:
     return decode_path(key[1:-size]), int(_unpack(_LISTING_SUFFIX, key[-size:], "listing key")[1])
 
 
-def listing_range(prefix: str, after: str) -> tuple[bytes, bytes]:
-    """Return the half-open range of listing keys for paths that start with ``prefix`` and sort after ``after``."""
+def listing_range(prefix: str, after: str, *, descending: bool = False) -> tuple[bytes, bytes]:
+    """Return the half-open range of listing keys for paths that start with ``prefix`` and follow ``after``."""
     start = b"L" + prefix.encode()
-    # In the key of ``after`` itself, the path is followed by 0x00, so appending 0x01 skips only that key. 0xFF is a
-    # safe upper bound because no byte in UTF-8 exceeds 0xF4.
-    after_key = b"L" + after.encode() + b"\1"
-    return (max(start, after_key) if after else start), start + b"\xff"
+    end = start + b"\xff"  # No byte in UTF-8 exceeds 0xF4.
+    if not after:
+        return start, end
+    after_key = b"L" + after.encode()
+    if descending:
+        return start, min(end, after_key)
+    # In the key of ``after`` itself, the path is followed by 0x00, so appending 0x01 skips only that key.
+    return max(start, after_key + b"\1"), end
 
 
 def listing_value(slot: int, stream_id: int) -> bytes:

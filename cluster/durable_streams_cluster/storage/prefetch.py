@@ -122,9 +122,10 @@ def plan_command(view: StreamReader, command: Command) -> Plan:
                 yield from plan_stream(view, command.path)
 
 
-def plan_listing(prefix: str, after: str) -> Plan:
+def plan_listing(prefix: str, after: str, *, descending: bool = False) -> Plan:
     """Plan the start of ``StreamReader.paths``."""
-    yield [_probe_after(keys.listing_range(prefix, after)[0])]
+    start, end = keys.listing_range(prefix, after, descending=descending)
+    yield [_probe_after(end if descending else start)]
 
 
 def plan_task_index(view: StreamReader, index: TaskIndex, after: StreamRef | None) -> Plan:

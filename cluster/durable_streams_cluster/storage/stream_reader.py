@@ -550,10 +550,10 @@ class StreamReader:
             return record.start + record.boundaries[index] if index < len(record.boundaries) else record.end, cluster_ms
         return None
 
-    def paths(self, prefix: str, after: str, limit: int) -> list[str]:
+    def paths(self, prefix: str, after: str, limit: int, *, descending: bool = False) -> list[str]:
         """Return up to ``limit`` paths that start with ``prefix``, sorted and starting after ``after``."""
-        start, end = keys.listing_range(prefix, after)
-        entries = (keys.parse_listing(key) for key, _ in self._kv.scan(_DATA, start, end))
+        start, end = keys.listing_range(prefix, after, descending=descending)
+        entries = (keys.parse_listing(key) for key, _ in self._kv.scan(_DATA, start, end, reverse=descending))
         return list(islice((path for path, epoch in entries if epoch == self.epoch), limit))
 
     def switch_epoch(self, epoch: int) -> None:

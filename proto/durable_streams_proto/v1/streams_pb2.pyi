@@ -874,16 +874,19 @@ class ListRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     FORKS_OF_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     """Lists only paths with this prefix. Empty matches all paths."""
     after: _builtins.str
-    """Lists only paths that sort after this one, in UTF-8 byte order."""
+    """Lists only paths that follow this one in the listing, which is in UTF-8 byte order."""
     limit: _builtins.int
     """The page size: 1 to 1,000. Defaults to 100. A page ends early at about 1 MiB."""
     forks_of: _builtins.str
     """If set, lists only the direct and indirect forks of this path, for which the caller also needs the `list` scope.
     A page may then be empty although more follow.
     """
+    descending: _builtins.bool
+    """Reverses the order, which puts the newest streams first if their IDs sort by time."""
     def __init__(
         self,
         *,
@@ -891,10 +894,11 @@ class ListRequest(_message.Message):
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
         forks_of: _builtins.str = ...,
+        descending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "forks_of", b"forks_of", "limit", b"limit", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "descending", b"descending", "forks_of", b"forks_of", "limit", b"limit", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1344,8 +1348,13 @@ class WatchPrefixRequest(_message.Message):
 
     PREFIX_FIELD_NUMBER: _builtins.int
     KNOWN_FIELD_NUMBER: _builtins.int
+    CHANGES_ONLY_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     """As in ListRequest."""
+    changes_only: _builtins.bool
+    """Reports only later changes, as `changed` and `deleted`, for any number of streams. `known` must be empty. Changes
+    before a `listed` event may be missing, so call List after each one.
+    """
     @_builtins.property
     def known(self) -> _containers.RepeatedCompositeFieldContainer[Global___KnownStream]:
         """The streams that earlier calls have reported and not deleted."""
@@ -1355,10 +1364,11 @@ class WatchPrefixRequest(_message.Message):
         *,
         prefix: _builtins.str = ...,
         known: _abc.Iterable[Global___KnownStream] | None = ...,
+        changes_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["known", b"known", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes_only", b"changes_only", "known", b"known", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1395,6 +1405,7 @@ class WatchPrefixResponse(_message.Message):
     DELETED_FIELD_NUMBER: _builtins.int
     LISTED_FIELD_NUMBER: _builtins.int
     INTERRUPTED_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
     deleted: _builtins.str
     """The path of a known stream that was deleted or has expired."""
     listed: _builtins.bool
@@ -1407,6 +1418,10 @@ class WatchPrefixResponse(_message.Message):
     def interrupted(self) -> Global___Error:
         """A shard cannot be watched at present. The server keeps trying, and continues with the other shards."""
 
+    @_builtins.property
+    def changed(self) -> Global___ChangedStream:
+        """With `changes_only`: a stream was created or closed, or its metadata was replaced. The event may be repeated."""
+
     def __init__(
         self,
         *,
@@ -1414,16 +1429,46 @@ class WatchPrefixResponse(_message.Message):
         deleted: _builtins.str = ...,
         listed: _builtins.bool = ...,
         interrupted: Global___Error | None = ...,
+        changed: Global___ChangedStream | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "deleted", b"deleted", "event", b"event", "interrupted", b"interrupted", "listed", b"listed"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "created", b"created", "deleted", b"deleted", "event", b"event", "interrupted", b"interrupted", "listed", b"listed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "deleted", b"deleted", "event", b"event", "interrupted", b"interrupted", "listed", b"listed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "created", b"created", "deleted", b"deleted", "event", b"event", "interrupted", b"interrupted", "listed", b"listed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["created", "deleted", "listed", "interrupted"]  # noqa: Y015
+    _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["created", "deleted", "listed", "interrupted", "changed"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_event) -> _WhichOneofReturnType_event | None: ...
 
 Global___WatchPrefixResponse: _TypeAlias = WatchPrefixResponse  # noqa: Y015
+
+@_typing.final
+class ChangedStream(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    STREAM_ID_FIELD_NUMBER: _builtins.int
+    HEAD_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    stream_id: _builtins.str
+    """As in Page."""
+    @_builtins.property
+    def head(self) -> Global___HeadResponse:
+        """The state of the stream at some time after the change."""
+
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        stream_id: _builtins.str = ...,
+        head: Global___HeadResponse | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "path", b"path", "stream_id", b"stream_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangedStream: _TypeAlias = ChangedStream  # noqa: Y015
 
 @_typing.final
 class CreatedStream(_message.Message):

@@ -94,6 +94,7 @@ OPERATIONS: dict[str, Operation] = {
     "fork": lambda streams, path: streams.submit(create(f"{path}/fork", fork=Fork(path, None, 0))),
     "delete": lambda streams, path: streams.submit(Delete(path)),
     "list": lambda streams, path: streams.list_streams("", path, 5),
+    "list in descending order": lambda streams, path: streams.list_streams("", f"{path}/", 5, descending=True),
 }
 
 

@@ -20,11 +20,11 @@ from tests.support.virtual_time_node import append, create
 pytestmark = pytest.mark.loop("virtual")
 
 
-async def list_pages(streams: StreamService, prefix: str, limit: int) -> list[list[str]]:
+async def list_pages(streams: StreamService, prefix: str, limit: int, *, descending: bool = False) -> list[list[str]]:
     pages: list[list[str]] = []
     after: str | None = ""
     while after is not None:
-        listing = await streams.list_streams(prefix, after, limit)
+        listing = await streams.list_streams(prefix, after, limit, descending=descending)
         assert sum(map(estimate_row_bytes, listing.streams)) <= MAX_LISTING_BYTES
         pages.append([stream.path for stream in listing.streams])
         after = listing.next
@@ -57,16 +57,20 @@ async def test_unreachable_shard_makes_only_its_own_streams_unavailable() -> Non
             await router.list_streams("", "", 10)
 
 
+@pytest.mark.parametrize("descending", [False, True])
 @pytest.mark.parametrize("limit", [1, 7, 30, 1000])
-async def test_listing_has_full_pages_in_byte_order_even_if_one_shard_has_most_streams(limit: int) -> None:
+async def test_listing_has_full_pages_in_byte_order_even_if_one_shard_has_most_streams(
+    limit: int, *, descending: bool
+) -> None:
     async with running_shards(4) as deployment:
         router = deployment.shards[0].router
         paths = [f"{name}{n}" for name in ("a", "é", "\uffee", "😀") for n in range(5)]
         paths += [f"b/-/{n}" for n in range(50)]
-        for write in [router.submit(create(path)) for path in paths]:
+        paths += ["A", "__ds", "__ds0", "a"]
+        for write in [router.submit(create(path)) for path in (*paths, "__ds/internal")]:
             await write
-        pages = await list_pages(router, "", limit)
-        assert [path for page in pages for path in page] == sorted(paths, key=str.encode)
+        pages = await list_pages(router, "", limit, descending=descending)
+        assert [path for page in pages for path in page] == sorted(paths, key=str.encode, reverse=descending)
         assert {len(page) for page in pages[:-1]} <= {limit}
 
 

@@ -11,7 +11,14 @@ import msgspec
 from durable_streams_cluster.api import prefix_watch
 from durable_streams_cluster.api.backpressure import ResponseBudget
 from durable_streams_cluster.api.interface import ListedStream, StreamInfo, StreamService
-from durable_streams_cluster.api.prefix_watch import Interrupted, Listed, PrefixEvent, StreamCreated, StreamDeleted
+from durable_streams_cluster.api.prefix_watch import (
+    Interrupted,
+    Listed,
+    PrefixEvent,
+    StreamChanged,
+    StreamCreated,
+    StreamDeleted,
+)
 from durable_streams_cluster.api.validation import BadRequest
 from durable_streams_cluster.auth.principal import Principal
 from durable_streams_cluster.auth.revocation import AccessRevoked
@@ -303,6 +310,9 @@ class _Response:
         match event:
             case StreamCreated(info):
                 await self._add_discovered_stream(entry, info)
+            case StreamChanged(info):
+                state = {"closed": info.closed, "leaseExpired": info.lease_expired}
+                await self._outbox.put("changed", entry.label(info.path), _stream_fields(info) | state)
             case StreamDeleted(path):
                 self._stop_read(entry.label(path))
                 await self._outbox.put("deleted", entry.label(path), {})
@@ -327,9 +337,7 @@ class _Response:
                 offset = str(info.next_offset)
             is_skipped = info.created_at_ms <= entry.last_reported_at
         fields = {
-            "streamId": info.stream_id,
-            "contentType": info.content_type,
-            "metadata": msgspec.Raw(info.user_metadata),
+            **_stream_fields(info),
             "offset": offset,
             "reportedAt": self._shared.clock.wall_ms(),
             "skipped": is_skipped,
@@ -337,6 +345,10 @@ class _Response:
         await self._outbox.put("created", entry.label(info.path), fields)
         if entry.include is Include.DATA and not is_skipped:
             await self._add_read(StreamRead(entry.stream_entry(info.path, info.stream_id, offset), self._outbox))
+
+
+def _stream_fields(info: StreamInfo) -> dict[str, object]:
+    return {"streamId": info.stream_id, "contentType": info.content_type, "metadata": msgspec.Raw(info.user_metadata)}
 
 
 def _error_fields(error: Response) -> dict[str, object]:

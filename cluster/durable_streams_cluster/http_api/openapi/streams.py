@@ -437,7 +437,8 @@ _LIST = Operation(
     scopes="`list`",
     parameters=[
         Query("prefix", "List only paths that start with this prefix."),
-        Query("after", "List only paths that sort after this one."),
+        Query("after", "List only paths that follow this one in the chosen order."),
+        Query("order", "Ascending or descending path order.", {**one_of("asc", "desc"), "default": "asc"}),
         Query(
             "forks_of",
             "List only the direct and indirect forks of this path, for which the caller also needs `list`.",
@@ -516,7 +517,9 @@ _MULTIPLEX = Operation(
             content={
                 "text/event-stream": record(
                     {},
-                    event=one_of("open", "data", "control", "started", "created", "deleted", "listed", "error"),
+                    event=one_of(
+                        "open", "data", "control", "started", "created", "changed", "deleted", "listed", "error"
+                    ),
                     data=STRING,
                     id=explain(STRING, "The label of the stream or prefix."),
                 )

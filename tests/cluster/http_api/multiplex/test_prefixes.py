@@ -10,7 +10,7 @@ from durable_streams_cluster.api.interface import StreamService
 from durable_streams_cluster.auth.policy import parse
 from durable_streams_cluster.http_api.multiplex import response
 from durable_streams_cluster.service import listing_changes
-from durable_streams_cluster.streams.commands import Delete, Fork
+from durable_streams_cluster.streams.commands import Delete, Fork, LeaseTerms, ReplaceMetadata
 from tests.cluster.auth.factories import POLICY, STATIC_TOKEN
 from tests.cluster.http_api.test_auth import start_authenticated_app, token
 from tests.support.memory_shares import override_shares
@@ -131,8 +131,11 @@ async def test_now_keeps_its_meaning_when_a_request_ends_before_all_shards_are_l
         await second.close()
 
 
-@pytest.mark.parametrize(("include", "old_events"), [("streams", ["created", "deleted"]), ("changes", ["deleted"])])
-async def test_reports_streams_without_their_data(include: str, old_events: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("include", "old_events", "new_event"),
+    [("streams", ["created", "deleted"], "created"), ("changes", ["deleted"], "changed")],
+)
+async def test_reports_streams_without_their_data(include: str, old_events: list[str], new_event: str) -> None:
     world = await start_node()
     await put(world.streams, "old")
     read = MultiplexedRead(world.app, prefixes=[{"url": "", "include": include}])
@@ -142,9 +145,32 @@ async def test_reports_streams_without_their_data(include: str, old_events: list
     await world.streams.submit(Delete("old"))
     await asyncio.sleep(1)
     assert {event.label for event in read.events()} == {"*", "* old", "* new"}
-    assert (read.names("* old"), read.names("* new")) == (old_events, ["created"])
+    assert (read.names("* old"), read.names("* new")) == (old_events, [new_event])
     assert read.events("* new")[0].fields["metadata"] == {"a": 1}
     await read.close()
+
+
+@pytest.mark.parametrize("shard", [0, 1])
+async def test_changes_include_closures_and_metadata_but_no_appends(shard: int) -> None:
+    async with running_shards(2) as deployment:
+        router = deployment.shards[0].router
+        finished = deployment.path_on(shard, "runs/finished")
+        abandoned = deployment.path_on(shard, "runs/abandoned")
+        await put(router, finished)
+        await router.submit(replace(create(abandoned), lease=LeaseTerms(3000)))
+        read = MultiplexedRead(deployment.shards[0].app, prefixes=[RUNS | {"include": "changes"}])
+        for command in (append(finished), replace(append(finished), close=True), ReplaceMetadata(finished, '{"a":1}')):
+            await asyncio.sleep(1)
+            await router.submit(command)
+        await asyncio.sleep(5)
+
+        def states(path: str) -> list[tuple[object, ...]]:
+            events = read.events(f"p {path}")
+            return [tuple(event.fields[name] for name in ("closed", "leaseExpired", "metadata")) for event in events]
+
+        assert states(finished) == [(True, False, {}), (True, False, {"a": 1})]
+        assert states(abandoned) == [(True, True, {})]
+        await read.close()
 
 
 async def test_unavailable_shard_delays_only_its_own_streams() -> None:
