@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Self
 
 from durable_streams_client._internal import encoding
+from durable_streams_client.streams.listing import LIST_PAGE_SIZE, NewestFollower, iterate_listing
 from durable_streams_client.streams.prefix import PrefixFollower
 from durable_streams_client.streams.stream import Stream
 from durable_streams_client.subscriptions.attempts import RetryPolicy
@@ -27,8 +28,6 @@ from durable_streams_client.types import (
     SubscriptionInfo,
     Token,
 )
-
-LIST_PAGE_SIZE = 1000
 
 
 class Client:
@@ -154,13 +153,22 @@ class Client:
         )
 
     async def list(
-        self, prefix: str = "", *, after: str = "", forks_of: str | None = None, timeout_s: float | None = None
+        self,
+        prefix: str = "",
+        *,
+        after: str = "",
+        descending: bool = False,
+        limit: int | None = None,
+        forks_of: str | None = None,
+        timeout_s: float | None = None,
     ) -> AsyncIterator[ListedStream]:
         """List streams in path order, fetching them in pages as the caller iterates.
 
         Args:
             prefix: List only paths that start with this string.
-            after: List only paths that sort after this one.
+            after: List only paths that follow this one in the chosen order.
+            descending: Reverse the order, which puts the newest streams first if their IDs sort by time.
+            limit: List at most this many streams. By default, list all.
             forks_of: List only the direct and indirect forks of this path, even if its stream is deleted.
             timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
 
@@ -169,19 +177,23 @@ class Client:
 
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
-            ValueError: ``forks_of`` is empty.
+            ValueError: ``forks_of`` is empty, or ``limit`` is negative.
         """
         if forks_of == "":
             raise ValueError("forks_of must be the path of a stream, or None to list all streams")
-        while True:
-            page = await self.session.transport.list_streams(
-                prefix, after, LIST_PAGE_SIZE, self.session.timeout(timeout_s), forks_of=forks_of or ""
-            )
-            for stream in page.streams:
-                yield stream
-            if page.next is None:
-                return
-            after = page.next
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit must not be negative, but is {limit}; pass None to list all streams")
+        streams = iterate_listing(
+            self.session,
+            prefix,
+            after=after,
+            forks_of=forks_of or "",
+            descending=descending,
+            limit=limit,
+            timeout_s=timeout_s,
+        )
+        async for stream in streams:
+            yield stream
 
     async def measure_prefix(
         self, prefix: str = "", *, on_progress: Callable[[int], None] | None = None, timeout_s: float | None = None
@@ -268,7 +280,7 @@ class Client:
             The creations, data, closes, deletions and read errors of the streams, and one ``PrefixListed``.
 
         Raises:
-            TooLargeError: The prefix matches more than 10,000 streams.
+            TooLargeError: The prefix matches more than 10,000 streams. ``follow_newest`` has no such limit.
             ValueError: ``offset`` is neither ``START`` nor ``NOW``.
         """
         if offset not in (START, NOW):
@@ -276,6 +288,30 @@ class Client:
         async with aclosing(PrefixFollower(self.session, prefix, offset).events()) as events:
             async for event in events:
                 yield event
+
+    async def follow_newest(self, prefix: str, *, limit: int = 50) -> AsyncGenerator[Sequence[ListedStream], None]:
+        """Follow the first page of a descending listing, which has the newest streams if their IDs sort by time.
+
+        The cost does not depend on the number of older streams. A page is never older than the previous one, and a
+        slow caller skips intermediate states. The iteration retries transient failures indefinitely, and yields nothing
+        while a shard is unavailable. It needs only the ``list`` scope for the prefix.
+
+        Args:
+            prefix: Follow the paths that start with this string.
+            limit: The size of the page, from 1 to 1,000.
+
+        Yields:
+            The whole page, at the start and after one of its streams is created, deleted or closed, or gets new
+            metadata. An append causes no update, so sizes, offsets and append times may be out of date.
+
+        Raises:
+            ValueError: ``limit`` is out of range.
+        """
+        if not 1 <= limit <= LIST_PAGE_SIZE:
+            raise ValueError(f"limit must be from 1 to {LIST_PAGE_SIZE}, not {limit}")
+        async with aclosing(NewestFollower(self.session, prefix, limit).pages()) as pages:
+            async for page in pages:
+                yield page
 
     async def revoke_tokens(self, subject: str, *, timeout_s: float | None = None) -> None:
         """Revoke every token that was minted or issued for a subject before this call, by any issuer.

@@ -172,13 +172,22 @@ class Client(_blocking.Client):
         )
 
     def list(
-        self, prefix: str = "", *, after: str = "", forks_of: str | None = None, timeout_s: float | None = None
+        self,
+        prefix: str = "",
+        *,
+        after: str = "",
+        descending: bool = False,
+        limit: int | None = None,
+        forks_of: str | None = None,
+        timeout_s: float | None = None,
     ) -> Iterator[ListedStream]:
         """List streams in path order, fetching them in pages as the caller iterates.
 
         Args:
             prefix: List only paths that start with this string.
-            after: List only paths that sort after this one.
+            after: List only paths that follow this one in the chosen order.
+            descending: Reverse the order, which puts the newest streams first if their IDs sort by time.
+            limit: List at most this many streams. By default, list all.
             forks_of: List only the direct and indirect forks of this path, even if its stream is deleted.
             timeout_s: How long to retry each page, in seconds. Defaults to the client's timeout.
 
@@ -187,9 +196,13 @@ class Client(_blocking.Client):
 
         Raises:
             UnavailableError: The cluster was unreachable or had no leader until the timeout expired.
-            ValueError: ``forks_of`` is empty.
+            ValueError: ``forks_of`` is empty, or ``limit`` is negative.
         """
-        yield from self.loop.iterate(self.inner.list(prefix, after=after, forks_of=forks_of, timeout_s=timeout_s))
+        yield from self.loop.iterate(
+            self.inner.list(
+                prefix, after=after, descending=descending, limit=limit, forks_of=forks_of, timeout_s=timeout_s
+            )
+        )
 
     def measure_prefix(
         self, prefix: str = "", *, on_progress: Callable[[int], None] | None = None, timeout_s: float | None = None
@@ -261,10 +274,30 @@ class Client(_blocking.Client):
             The creations, data, closes, deletions and read errors of the streams, and one ``PrefixListed``.
 
         Raises:
-            TooLargeError: The prefix matches more than 10,000 streams.
+            TooLargeError: The prefix matches more than 10,000 streams. ``follow_newest`` has no such limit.
             ValueError: ``offset`` is neither ``START`` nor ``NOW``.
         """
         yield from self.loop.iterate(self.inner.follow_prefix(prefix, offset))
+
+    def follow_newest(self, prefix: str, *, limit: int = 50) -> Generator[Sequence[ListedStream], None]:
+        """Follow the first page of a descending listing, which has the newest streams if their IDs sort by time.
+
+        The cost does not depend on the number of older streams. A page is never older than the previous one, and a
+        slow caller skips intermediate states. The iteration retries transient failures indefinitely, and yields nothing
+        while a shard is unavailable. It needs only the ``list`` scope for the prefix.
+
+        Args:
+            prefix: Follow the paths that start with this string.
+            limit: The size of the page, from 1 to 1,000.
+
+        Yields:
+            The whole page, at the start and after one of its streams is created, deleted or closed, or gets new
+            metadata. An append causes no update, so sizes, offsets and append times may be out of date.
+
+        Raises:
+            ValueError: ``limit`` is out of range.
+        """
+        yield from self.loop.iterate(self.inner.follow_newest(prefix, limit=limit))
 
     def revoke_tokens(self, subject: str, *, timeout_s: float | None = None) -> None:
         """Revoke every token that was minted or issued for a subject before this call, by any issuer.

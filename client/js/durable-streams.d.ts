@@ -32,7 +32,7 @@ export type ConnectionState = "idle" | "connecting" | "connected" | "reconnectin
 export type FollowOptions = {
     /**
      * `data` (the default) reports streams and their data, `streams`
-     * omits the data, and `changes` also omits the streams that already exist.
+     * omits the data, and `changes` reports only later changes, as `changed` and `deleted` events.
      */
     include?: "data" | "streams" | "changes";
     /**
@@ -69,6 +69,13 @@ export type PrefixEvent = StreamEvent | {
     contentType: string;
     metadata: Record<string, unknown>;
 } | {
+    type: "changed";
+    path: string;
+    contentType: string;
+    metadata: Record<string, unknown>;
+    closed: boolean;
+    leaseExpired: boolean;
+} | {
     type: "deleted";
     path: string;
 } | {
@@ -103,6 +110,57 @@ export type FollowJobOptions = {
      */
     signal?: AbortSignal;
 };
+export type ListOptions = {
+    /**
+     * Reverses the path order, which puts the newest streams first if IDs sort by time.
+     */
+    descending?: boolean;
+    /**
+     * The `next` of the previous page, or the path after which to continue.
+     */
+    after?: string;
+    /**
+     * The maximum size of the page, from 1 to 1,000. The default is 100.
+     */
+    limit?: number;
+    /**
+     * Aborts the request.
+     */
+    signal?: AbortSignal;
+};
+export type FollowNewestOptions = {
+    /**
+     * The size of the page, from 1 to 1,000. The default is 50.
+     */
+    limit?: number;
+    /**
+     * Ends the iteration.
+     */
+    signal?: AbortSignal;
+};
+export type ListedStream = {
+    path: string;
+    contentType: string;
+    firstOffset: string;
+    nextOffset: string;
+    closed: boolean;
+    sizeBytes: number;
+    metadata: Record<string, unknown>;
+    metadataVersion: string;
+    createdAt: string;
+    lastAppendAt?: string;
+    leaseExpired?: boolean;
+    ttlSeconds?: number;
+    expiresAt?: string;
+    forkedFrom?: string;
+    forkOffset?: string;
+    forkCount?: number;
+    shard?: number;
+};
+export type Listing = {
+    streams: ListedStream[];
+    next?: string;
+};
 export type Connection = {
     /**
      * Like the global `fetch`, but live reads under the stream root share one request.
@@ -122,6 +180,16 @@ export type Connection = {
      * state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
      */
     followJob: (path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>;
+    /**
+     * Returns one page of the streams whose
+     * path starts with `prefix`. Throws a `ReadError` if the server responds with an error.
+     */
+    list: (prefix: string, options?: ListOptions) => Promise<Listing>;
+    /**
+     *   Yields the first page of the descending listing, and again after one of its streams is created, deleted or closed,
+     *   or gets new metadata. An append causes no update. Throws a `ReadError` if the server refuses the prefix.
+     */
+    followNewest: (prefix: string, options?: FollowNewestOptions) => AsyncGenerator<ListedStream[], void, void>;
     /**
      * The current state.
      */
@@ -147,7 +215,7 @@ export type Connection = {
 /**
  * @typedef {object} FollowOptions
  * @property {"data" | "streams" | "changes"} [include] `data` (the default) reports streams and their data, `streams`
- *   omits the data, and `changes` also omits the streams that already exist.
+ *   omits the data, and `changes` reports only later changes, as `changed` and `deleted` events.
  * @property {"-1" | "now"} [offset] Where to start in the streams that already exist. The default is `-1`.
  * @property {AbortSignal} [signal] Ends the iteration.
  */
@@ -165,6 +233,8 @@ export type Connection = {
  * An event under a prefix.
  * @typedef {StreamEvent
  *   | {type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
+ *   | {type: "changed", path: string, contentType: string, metadata: Record<string, unknown>, closed: boolean,
+ *       leaseExpired: boolean}
  *   | {type: "deleted", path: string}
  *   | {type: "error", path: string, error: ReadError}
  *   | {type: "listed"}} PrefixEvent
@@ -183,6 +253,29 @@ export type Connection = {
  * @property {AbortSignal} [signal] Ends the iteration.
  */
 /**
+ * @typedef {object} ListOptions
+ * @property {boolean} [descending] Reverses the path order, which puts the newest streams first if IDs sort by time.
+ * @property {string} [after] The `next` of the previous page, or the path after which to continue.
+ * @property {number} [limit] The maximum size of the page, from 1 to 1,000. The default is 100.
+ * @property {AbortSignal} [signal] Aborts the request.
+ */
+/**
+ * @typedef {object} FollowNewestOptions
+ * @property {number} [limit] The size of the page, from 1 to 1,000. The default is 50.
+ * @property {AbortSignal} [signal] Ends the iteration.
+ */
+/**
+ * A stream in a listing. The times are RFC 3339 strings.
+ * @typedef {{path: string, contentType: string, firstOffset: string, nextOffset: string, closed: boolean,
+ *   sizeBytes: number, metadata: Record<string, unknown>, metadataVersion: string, createdAt: string,
+ *   lastAppendAt?: string, leaseExpired?: boolean, ttlSeconds?: number, expiresAt?: string, forkedFrom?: string,
+ *   forkOffset?: string, forkCount?: number, shard?: number}} ListedStream
+ */
+/**
+ * One page of a listing. Only the last page lacks `next`.
+ * @typedef {{streams: ListedStream[], next?: string}} Listing
+ */
+/**
  * @typedef {object} Connection
  * @property {typeof fetch} fetch Like the global `fetch`, but live reads under the stream root share one request.
  * @property {(prefix: string, options?: FollowOptions) => AsyncGenerator<PrefixEvent, void, void>} follow Yields the
@@ -191,6 +284,11 @@ export type Connection = {
  *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
  * @property {(path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>} followJob Yields the
  *   state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
+ * @property {(prefix: string, options?: ListOptions) => Promise<Listing>} list Returns one page of the streams whose
+ *   path starts with `prefix`. Throws a `ReadError` if the server responds with an error.
+ * @property {(prefix: string, options?: FollowNewestOptions) => AsyncGenerator<ListedStream[], void, void>} followNewest
+ *   Yields the first page of the descending listing, and again after one of its streams is created, deleted or closed,
+ *   or gets new metadata. An append causes no update. Throws a `ReadError` if the server refuses the prefix.
  * @property {ConnectionState} state The current state.
  */
 /** An error that the server reported for a read. */

@@ -31,6 +31,11 @@ const FALLBACK_MS = 60_000;
 const MAX_BUFFERED = 1 << 20;
 /** The size at which an event counts against that limit, in addition to its data. */
 const EVENT_OVERHEAD = 100;
+/** The largest page of a listing that a server returns. */
+const MAX_LIST_LIMIT = 1000;
+const LISTING_TIMEOUT_MS = 20_000;
+/** The minimum pause between two listings of a live page. One listing covers all changes during the pause. */
+const REFRESH_INTERVAL_MS = 250;
 
 /**
  * @typedef {object} Options
@@ -54,7 +59,7 @@ const EVENT_OVERHEAD = 100;
 /**
  * @typedef {object} FollowOptions
  * @property {"data" | "streams" | "changes"} [include] `data` (the default) reports streams and their data, `streams`
- *   omits the data, and `changes` also omits the streams that already exist.
+ *   omits the data, and `changes` reports only later changes, as `changed` and `deleted` events.
  * @property {"-1" | "now"} [offset] Where to start in the streams that already exist. The default is `-1`.
  * @property {AbortSignal} [signal] Ends the iteration.
  */
@@ -75,6 +80,8 @@ const EVENT_OVERHEAD = 100;
  * An event under a prefix.
  * @typedef {StreamEvent
  *   | {type: "created", path: string, contentType: string, metadata: Record<string, unknown>}
+ *   | {type: "changed", path: string, contentType: string, metadata: Record<string, unknown>, closed: boolean,
+ *       leaseExpired: boolean}
  *   | {type: "deleted", path: string}
  *   | {type: "error", path: string, error: ReadError}
  *   | {type: "listed"}} PrefixEvent
@@ -96,6 +103,33 @@ const EVENT_OVERHEAD = 100;
  */
 
 /**
+ * @typedef {object} ListOptions
+ * @property {boolean} [descending] Reverses the path order, which puts the newest streams first if IDs sort by time.
+ * @property {string} [after] The `next` of the previous page, or the path after which to continue.
+ * @property {number} [limit] The maximum size of the page, from 1 to 1,000. The default is 100.
+ * @property {AbortSignal} [signal] Aborts the request.
+ */
+
+/**
+ * @typedef {object} FollowNewestOptions
+ * @property {number} [limit] The size of the page, from 1 to 1,000. The default is 50.
+ * @property {AbortSignal} [signal] Ends the iteration.
+ */
+
+/**
+ * A stream in a listing. The times are RFC 3339 strings.
+ * @typedef {{path: string, contentType: string, firstOffset: string, nextOffset: string, closed: boolean,
+ *   sizeBytes: number, metadata: Record<string, unknown>, metadataVersion: string, createdAt: string,
+ *   lastAppendAt?: string, leaseExpired?: boolean, ttlSeconds?: number, expiresAt?: string, forkedFrom?: string,
+ *   forkOffset?: string, forkCount?: number, shard?: number}} ListedStream
+ */
+
+/**
+ * One page of a listing. Only the last page lacks `next`.
+ * @typedef {{streams: ListedStream[], next?: string}} Listing
+ */
+
+/**
  * @typedef {object} Connection
  * @property {typeof fetch} fetch Like the global `fetch`, but live reads under the stream root share one request.
  * @property {(prefix: string, options?: FollowOptions) => AsyncGenerator<PrefixEvent, void, void>} follow Yields the
@@ -104,6 +138,11 @@ const EVENT_OVERHEAD = 100;
  *   Yields the events of one stream until it is closed. Throws a `ReadError` if it is missing, deleted or forbidden.
  * @property {(path: string, options?: FollowJobOptions) => AsyncGenerator<JobState, void, void>} followJob Yields the
  *   state of a job that the Python SDK's `Stream.attempt` writes, after each change. Ends like `followStream`.
+ * @property {(prefix: string, options?: ListOptions) => Promise<Listing>} list Returns one page of the streams whose
+ *   path starts with `prefix`. Throws a `ReadError` if the server responds with an error.
+ * @property {(prefix: string, options?: FollowNewestOptions) => AsyncGenerator<ListedStream[], void, void>} followNewest
+ *   Yields the first page of the descending listing, and again after one of its streams is created, deleted or closed,
+ *   or gets new metadata. An append causes no update. Throws a `ReadError` if the server refuses the prefix.
  * @property {ConnectionState} state The current state.
  */
 
@@ -168,6 +207,9 @@ export function connect(options) {
     followStream: (path, { offset, signal } = {}) => iterate(new EventRead(getMultiplexer, path, offset), signal),
     followJob: (path, { resume, signal } = {}) =>
       toJobStates(iterate(new EventRead(getMultiplexer, path, resume?.offset), signal), resume),
+    list: (prefix, listOptions) => list(transport, prefix, listOptions),
+    followNewest: (prefix, { limit = 50, signal } = {}) =>
+      followNewest(transport, new ChangeTracker(getMultiplexer, prefix), limit, signal),
     get state() {
       return transport.state;
     },
@@ -221,6 +263,108 @@ async function* iterate(read, signal) {
     signal?.removeEventListener("abort", end);
     end();
   }
+}
+
+/**
+ * Request one page of a listing.
+ * @param {Transport} transport
+ * @param {string} prefix
+ * @param {ListOptions} [options]
+ * @returns {Promise<Listing>}
+ */
+async function list(transport, prefix, { descending, after = "", limit = 100, signal } = {}) {
+  const query = new URLSearchParams({ prefix, after, limit: String(limit), order: descending ? "desc" : "asc" });
+  const response = await transport.sendWithFailover(`?${query}`, { signal });
+  if (response.ok) return response.json();
+  const problem = await response.json().catch(() => null);
+  throw new ReadError({ ...problem?.error, status: response.status });
+}
+
+/**
+ * Yield the streams with the highest paths, and list them again whenever they change.
+ *
+ * An event never modifies the page; it only marks the page as stale. Listings are linearizable and run one at a time,
+ * so a page is never older than the previous one. A change that a listing misses is reported after that listing has
+ * started, and therefore causes another.
+ * @param {Transport} transport
+ * @param {ChangeTracker} changes
+ * @param {number} limit
+ * @param {AbortSignal} [signal]
+ * @returns {AsyncGenerator<ListedStream[], void, void>}
+ */
+async function* followNewest(transport, changes, limit, signal) {
+  if (!Number.isInteger(limit) || limit < 1 || limit > MAX_LIST_LIMIT) {
+    throw new RangeError(`limit must be an integer from 1 to ${MAX_LIST_LIMIT}, not ${limit}`);
+  }
+  if (signal?.aborted) return;
+  const end = () => changes.end();
+  signal?.addEventListener("abort", end);
+  let lowestPath = "";
+  let previousJson = "";
+  let failures = 0;
+  try {
+    changes.subscribe();
+    while (await changes.waitForChange(lowestPath)) {
+      const page = await tryListNewest(transport, changes, limit);
+      if (changes.hasEnded) break;
+      if (!page) {
+        changes.hasMissedChanges = true;
+        await changes.pause(REFRESH_INTERVAL_MS + backoffMs(++failures));
+        continue;
+      }
+      failures = 0;
+      lowestPath = page[limit - 1]?.path ?? "";
+      const json = JSON.stringify(page);
+      if (json !== previousJson) yield page;
+      previousJson = json;
+      await changes.pause(REFRESH_INTERVAL_MS);
+    }
+    if (changes.error && !signal?.aborted) throw changes.error;
+  } finally {
+    signal?.removeEventListener("abort", end);
+    end();
+  }
+}
+
+/**
+ * Return the streams with the highest paths, or undefined after a transient failure.
+ * @param {Transport} transport
+ * @param {ChangeTracker} changes
+ * @param {number} limit
+ */
+async function tryListNewest(transport, changes, limit) {
+  const request = new AbortController();
+  const abort = () => request.abort();
+  changes.ended.addEventListener("abort", abort);
+  const timer = setTimeout(() => {
+    transport.failOver(transport.root);
+    request.abort(new Error(`the listing did not arrive within ${LISTING_TIMEOUT_MS} ms`));
+  }, LISTING_TIMEOUT_MS);
+  try {
+    /** @type {ListedStream[]} */
+    const streams = [];
+    /** @type {string | undefined} */
+    let after = "";
+    // A page with much metadata ends early.
+    while (after !== undefined && streams.length < limit) {
+      const options = { descending: true, limit: limit - streams.length, signal: request.signal };
+      const page = await list(transport, changes.prefix, { ...options, after });
+      streams.push(...page.streams);
+      after = page.next;
+    }
+    return streams;
+  } catch (error) {
+    if (error instanceof ReadError && !transport.isTransient(error)) throw error;
+    if (!changes.hasEnded) transport.onRetry(/** @type {Error} */ (error));
+  } finally {
+    clearTimeout(timer);
+    changes.ended.removeEventListener("abort", abort);
+  }
+}
+
+/** @param {number} failures The number of consecutive failures. */
+function backoffMs(failures) {
+  return Math.min(MIN_BACKOFF_MS * 2 ** failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2);
 }
 
 /** The cache of the application's token. It keeps only a well-formed token, and never a failure. */
@@ -329,6 +473,17 @@ class Transport {
    */
   usesToken(headers) {
     return Boolean(this.#tokens) && !new Headers(headers).has("authorization");
+  }
+
+  /**
+   * Return whether a read with these headers may succeed if it is repeated.
+   * @param {ReadError} error
+   * @param {HeadersInit} [headers]
+   */
+  isTransient({ status, code }, headers) {
+    // The token function may have returned an error page. Only `null` means that no better token will follow.
+    if (status === 401) return code !== "logged_out" && this.usesToken(headers);
+    return status === 408 || status === 429 || (status >= 500 && status !== 501);
   }
 
   /**
@@ -509,7 +664,7 @@ class Multiplexer {
         transport.failOver(root);
         this.#setState("reconnecting");
       }
-      this.#reopenSoon(Math.min(MIN_BACKOFF_MS * 2 ** this.#failures, MAX_BACKOFF_MS) * (0.5 + Math.random() / 2));
+      this.#reopenSoon(backoffMs(this.#failures));
       // A browser reports a server whose CORS policy forbids the request like one that is unreachable.
       if (!transport.hasMultiplexed && error instanceof TypeError && this.#failures > 2 * transport.roots.length) {
         this.#fallBack();
@@ -559,9 +714,7 @@ class Multiplexer {
     const problem = await response.json().catch(() => null);
     signal.throwIfAborted();
     const error = new ReadError({ ...problem?.error, status });
-    if (status === 408 || status === 429 || (status >= 500 && status !== 501)) throw error;
-    // The token function may have returned an error page. Only `null` means that no better token will follow.
-    if (status === 401 && error.code !== "logged_out" && this.#transport.usesToken(this.#init.headers)) throw error;
+    if (this.#transport.isTransient(error, this.#init.headers)) throw error;
     if (status !== 401 && error.code !== "bad_request" && this.#isLarge(body)) throw this.#limitBodies(body, error);
     const newReads = [...this.#reads].filter(
       ([id, read]) => Number(id) >= this.#firstNewId && !(read instanceof PrefixMember),
@@ -666,7 +819,7 @@ class Multiplexer {
           if (discarded > MAX_BUFFERED) return void this.#open();
         } else if (event === "data") {
           payload = data;
-        } else if (["open", "control", "started", "created", "deleted", "listed", "error"].includes(event)) {
+        } else if (["open", "control", "started", "created", "changed", "deleted", "listed", "error"].includes(event)) {
           const fields = JSON.parse(data);
           const isUnavailable = event === "error" && fields.retrying && fields.status === 503;
           if (!isUnavailable) health.unavailableSince.delete(label);
@@ -997,25 +1150,28 @@ class PrefixRead extends Read {
     const path = decodeURIComponent(url);
     const member = this.#members.get(path);
     if (event === "created") this.#handleCreated(path, fields);
+    else if (event === "changed") this.#handleChanged(path, fields);
     else if (event === "deleted") this.#handleDeleted(path);
     else if (member?.isReadByPrefix) member.handle(event, fields, payload);
   }
 
   /** @type {(path: string, fields: any) => void} */
   #handleCreated(path, fields) {
-    const { include } = this.#entry;
-    if (include !== "changes") this.#entry.lastReportedAt = fields.reportedAt;
+    this.#entry.lastReportedAt = fields.reportedAt;
     this.#unconfirmedPaths.delete(path);
     const known = this.#members.get(path);
     if (known && known.streamId === fields.streamId) return;
     if (known) this.#handleDeleted(path);
-    if (include !== "changes") {
-      const member = new PrefixMember(this, path, fields);
-      this.#members.set(path, member);
-      member.isReadByPrefix = !fields.skipped;
-      if (fields.skipped && include === "data") member.subscribe();
-    }
+    const member = new PrefixMember(this, path, fields);
+    this.#members.set(path, member);
+    member.isReadByPrefix = !fields.skipped;
+    if (fields.skipped && this.#entry.include === "data") member.subscribe();
     this.push({ type: "created", path, contentType: fields.contentType, metadata: fields.metadata ?? {} });
+  }
+
+  /** @type {(path: string, fields: any) => void} */
+  #handleChanged(path, { contentType, metadata, closed, leaseExpired }) {
+    this.push({ type: "changed", path, contentType, metadata, closed, leaseExpired }, JSON.stringify(metadata).length);
   }
 
   /** @param {string} path */
@@ -1025,6 +1181,76 @@ class PrefixRead extends Read {
     this.#unconfirmedPaths.delete(path);
     this.push({ type: "deleted", path });
   }
+}
+
+/** A read of the changes under a prefix. It keeps only a summary, so a slow consumer causes no backlog. */
+class ChangeTracker extends PrefixRead {
+  hasMissedChanges = false;
+  /** The highest path that has changed since `waitForChange` last returned, or an empty string. */
+  #highestPath = "";
+  #lifetime = new AbortController();
+  ended = this.#lifetime.signal;
+
+  /**
+   * @param {(entryBytes: number) => Multiplexer} getMultiplexer
+   * @param {string} prefix
+   */
+  constructor(getMultiplexer, prefix) {
+    super(getMultiplexer, prefix, "changes");
+    this.prefix = prefix;
+  }
+
+  /** @param {PrefixEvent} event */
+  push(event) {
+    if (event.type === "listed") this.hasMissedChanges = true;
+    else if (sortsBefore(this.#highestPath, event.path)) this.#highestPath = event.path;
+    this.wake();
+  }
+
+  /**
+   * Wait until `lowestPath` or a higher path may have changed, and clear the summary. Return false if the read ends.
+   * @param {string} lowestPath
+   */
+  async waitForChange(lowestPath) {
+    const hasChange = () => this.#highestPath !== "" && !sortsBefore(this.#highestPath, lowestPath);
+    while (!this.hasEnded && !this.hasMissedChanges && !hasChange()) {
+      await new Promise((resolve) => (this.wake = () => resolve(undefined)));
+    }
+    this.hasMissedChanges = false;
+    this.#highestPath = "";
+    return !this.hasEnded;
+  }
+
+  /**
+   * Wait for a duration, or until the read ends.
+   * @param {number} durationMs
+   */
+  async pause(durationMs) {
+    if (this.hasEnded) return;
+    let timer;
+    await new Promise((resolve) => {
+      timer = setTimeout(resolve, durationMs);
+      this.wake = () => this.hasEnded && resolve(undefined);
+    });
+    clearTimeout(timer);
+  }
+
+  /** @param {ReadError} [error] */
+  end(error) {
+    super.end(error);
+    this.#lifetime.abort();
+  }
+}
+
+/**
+ * Return whether a path sorts before another in UTF-8 byte order, as on the server. The operator `<` compares UTF-16.
+ * @param {string} path
+ * @param {string} other
+ */
+function sortsBefore(path, other) {
+  let index = 0;
+  while (index < path.length && path[index] === other[index]) index++;
+  return (path.codePointAt(index) ?? -1) < (other.codePointAt(index) ?? -1);
 }
 
 /**

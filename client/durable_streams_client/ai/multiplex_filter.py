@@ -84,6 +84,8 @@ class MultiplexFilter:
         _, is_under_prefix, url = event.id.partition(" ")
         if not is_under_prefix:
             return True
+        if event.type == "changed":  # No data follows, and the prefix may have any number of streams.
+            return await self._allow(unquote(url))
         # The next stream at a path may have another owner, and its ``created`` event need not follow a ``deleted``.
         if event.type == "created" or url not in self._decisions:
             self._decisions[url] = await self._allow(unquote(url))

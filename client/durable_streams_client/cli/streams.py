@@ -329,7 +329,14 @@ def _configure_list(parser: CommandParser) -> None:
         default="",
         help="list only paths with this prefix",
     )
-    parser.add_argument("--after", metavar="PATH", default="", help="list only paths that sort after this one")
+    parser.add_argument(
+        "--after", metavar="PATH", default="", help="list only paths that follow this one in the chosen order"
+    )
+    parser.add_argument(
+        "--descending",
+        action="store_true",
+        help="reverse the order; if IDs sort by time, the newest streams come first",
+    )
     parser.add_argument(
         "--forks-of",
         metavar="PATH",
@@ -348,6 +355,7 @@ def _configure_list(parser: CommandParser) -> None:
         _list,
         "List streams in path order.",
         "durable-streams list chat/",
+        "durable-streams list runs/ --descending --limit 50",
         "durable-streams list --no-header | wc -l",
         "durable-streams list -o json | jq -r .path",
     )
@@ -581,7 +589,14 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
     remaining = options.limit
     columns = _LIST_COLUMNS if options.long else _LIST_COLUMNS[:4]
     table = [] if options.no_header else [columns]
-    async for stream in client.list(options.prefix, after=options.after, forks_of=options.forks_of):
+    streams = client.list(
+        options.prefix,
+        after=options.after,
+        descending=options.descending,
+        limit=options.limit,
+        forks_of=options.forks_of,
+    )
+    async for stream in streams:
         if options.output == "json":
             row = {
                 "path": stream.path,
@@ -602,8 +617,6 @@ async def _list(client: Client, options: argparse.Namespace) -> int:
         else:
             table.append(_format_listed(stream)[: len(columns)])
         remaining -= 1
-        if not remaining:
-            break
     if options.output == "table" and table:
         print_lines("\n".join(format_table_lines(table)))
     if not remaining:

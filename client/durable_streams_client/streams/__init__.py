@@ -6,6 +6,7 @@
 - ``fetcher``, ``cursor``: the consumer's two parts, which fetch pages and track what its caller has received.
 - ``paging``: page-by-page reads up to the tail.
 - ``prefix``: the events of all streams under a prefix, for ``Client.follow_prefix``.
+- ``listing``: paging through a listing, and the live page of ``Client.follow_newest``.
 - ``lease``: acquisition and renewal of a producer's writer lease.
 - ``attempt``, ``job``: ``Attempt``, the writer of a job that may be retried, and the format of its stream.
 - ``handle``: the protocol through which these use a ``Stream`` without importing it.

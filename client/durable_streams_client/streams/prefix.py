@@ -1,7 +1,7 @@
 """Following of all streams under a prefix, across node failures."""
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from random import SystemRandom
 
@@ -28,6 +28,24 @@ from durable_streams_client.types import (
 MAX_QUEUED_EVENTS = 16
 PAGE_BYTES = 64 * 1024
 """The page size and the flow-control window of each read. It is small because a prefix has up to 10,000 reads."""
+
+
+def is_transient(error: Exception) -> bool:
+    """Return whether a request that changes nothing may succeed if it is repeated."""
+    return isinstance(error, errors.DurableStreamError) and (error.retryable or error.maybe_applied)
+
+
+async def repeat_until_fatal(attempt: Callable[[], Awaitable[None]], backoff: Backoff) -> Exception:
+    """Repeat an attempt whenever it returns or has a transient error. Return the first other error."""
+    while True:
+        retry_after_s = 0.0
+        try:
+            await attempt()
+        except Exception as error:
+            if not is_transient(error):
+                return error
+            retry_after_s = getattr(error, "retry_after_s", 0.0)
+        await asyncio.sleep(backoff.next_delay_s(retry_after_s))
 
 
 class PrefixFollower:
@@ -68,16 +86,10 @@ class PrefixFollower:
             await asyncio.wait(tasks)
 
     async def _watch_loop(self) -> None:
-        while True:
-            retry_after_s = 0.0
-            try:
-                await self._session.transport.watch_prefix(self._prefix, self._offset, self._known, self._enqueue)
-            except Exception as error:
-                if not (isinstance(error, errors.DurableStreamError) and (error.retryable or error.maybe_applied)):
-                    await self._queue.put(error)
-                    return
-                retry_after_s = getattr(error, "retry_after_s", 0.0)
-            await asyncio.sleep(self._backoff.next_delay_s(retry_after_s))
+        async def watch() -> None:
+            await self._session.transport.watch_prefix(self._prefix, self._offset, self._known, self._enqueue)
+
+        await self._queue.put(await repeat_until_fatal(watch, self._backoff))
 
     async def _enqueue(self, event: PrefixEvent) -> None:
         """Queue an event, and then record it. If the wait is cancelled, the next watch reports the event again."""

@@ -33,6 +33,8 @@ DEFAULT_TARGET = "127.0.0.1:4438"
 """The gRPC address of a local node with default settings."""
 
 EmitEvent = Callable[[PrefixEvent], Awaitable[None]]
+OnChange = Callable[[str | None], None]
+"""Receives the path of a stream that has changed, or None if any stream may have changed."""
 
 
 class SubscriptionTransport(Protocol):
@@ -139,8 +141,10 @@ class Transport(Protocol):
         """Measure or delete one page of the streams under a prefix. The caller has confirmed an empty prefix."""
         ...
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:
-        """Return up to ``limit`` streams whose paths start with ``prefix`` and sort after ``after``."""
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
+        """Return up to ``limit`` streams whose paths start with ``prefix`` and follow ``after`` in the listing."""
         ...
 
     async def read(
@@ -165,6 +169,13 @@ class Transport(Protocol):
         """Pass the differences from ``known``, and then all changes, to ``emit``, which must record them in ``known``.
 
         This is a single attempt on one node. ``offset`` applies to the streams that precede ``PrefixListed``.
+        """
+        ...
+
+    async def watch_changes(self, prefix: str, on_change: OnChange) -> None:
+        """Report the creations, deletions, closures and metadata changes under a prefix.
+
+        This is a single attempt on one node. It passes None once it watches every shard, and after it has lost changes.
         """
         ...
 

@@ -84,13 +84,13 @@ async def test_responds_with_events_if_all_streams_are_denied() -> None:
 
 async def test_hides_denied_streams_under_prefix_and_withholds_data_without_offset() -> None:
     def life_cycle(url: bytes) -> list[bytes]:
-        types = (b"created", b"open", b"data", b"control", b"error", b"deleted")
+        types = (b"changed", b"created", b"open", b"data", b"control", b"error", b"deleted")
         return [b'event: %b\ndata:{"x":"id:p mine/a"}\nid:p %b\n\n' % (event_type, url) for event_type in types]
 
     allowed, listed = life_cycle(b"mine/a"), b"event: listed\ndata:{}\nid:p\n\n"
-    async with browser_with_response(*life_cycle(b"mine/%73ecret"), *allowed, listed, *allowed[:3]) as browser:
+    async with browser_with_response(*life_cycle(b"mine/%73ecret"), *allowed, listed, *allowed[:4]) as browser:
         response = await browser.post(URL, json={"prefixes": [{"url": "mine/", "id": "p"}]})
-    assert response.content == b"".join([*allowed, listed, *allowed[:2]])
+    assert response.content == b"".join([*allowed, listed, *allowed[:3]])
 
 
 @pytest.mark.parametrize(

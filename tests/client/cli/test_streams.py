@@ -122,6 +122,15 @@ def test_list_accepts_root_as_empty_prefix(run: Run, root: str) -> None:
     assert path in run("list", root, "--after", path[:-1])[1]
 
 
+def test_list_continues_in_descending_order(run: Run) -> None:
+    prefix = f"{uuid4().hex}/"
+    for name in "abc":
+        run("create", prefix + name)
+    _, out, err = run("list", prefix, "--descending", "--after", f"{prefix}c", "--limit", "1", "--no-header")
+    assert [line.split()[0] for line in out.splitlines()] == [f"{prefix}b"]
+    assert f"--after '{prefix}b'" in err
+
+
 def test_list_explains_asterisk_only_if_nothing_matches(run: Run) -> None:
     prefix = f"{uuid4().hex}/*"
     code, out, err = run("list", prefix, "--no-header")

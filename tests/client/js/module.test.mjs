@@ -593,9 +593,107 @@ test("a resumed prefix reports only the differences, whichever streams the serve
 test("a prefix that reports only changes remembers no streams", async () => {
   const events = open().collect("p/", { include: "changes" });
   const request = await nextRequest();
-  await request.send("p/ p/a", "created", { ...JSON_FORMAT, streamId: "1" });
+  const fields = { ...JSON_FORMAT, metadata: {}, closed: true, leaseExpired: false };
+  await request.send("p/ p/a", "changed", { ...fields, streamId: "1" });
   await request.cut();
   const entry = { id: "0", url: "p/?data_encoding=base64", include: "changes" };
   assert.deepEqual((await nextRequest()).entries.prefixes, [entry]);
-  assert.equal(events[0].path, "p/a");
+  assert.deepEqual(events, [{ type: "changed", path: "p/a", ...fields }]);
 });
+
+test("list requests one page, and throws the server's error", async () => {
+  const page = open().list("p/", { descending: true, after: "p/9", limit: 2 });
+  await advance();
+  assert.equal(requests[0].url, `${A}?prefix=p%2F&after=p%2F9&limit=2&order=desc`);
+  requests[0].resolve(Response.json({ streams: [], next: "p/7" }));
+  assert.deepEqual(await page, { streams: [], next: "p/7" });
+  const denied = assert.rejects(open().list("q/"), { name: "ReadError", status: 403 });
+  await advance();
+  await requests[1].respond(403);
+  await denied;
+});
+
+test("followNewest ignores changes below the page, repeats a listing that hangs, and throws if refused", async () => {
+  const pages = collectFrom(open().followNewest("p/", { limit: 1, signal: stop.signal }));
+  const watch = await nextRequest();
+  await watch.send("p/", "listed");
+  requests[1].resolve(Response.json({ streams: [{ path: "p/b" }] }));
+  await advance(1000);
+  await watch.send("p/ p/a", "deleted");
+  assert.equal(requests.length, 2);
+  await watch.send("p/ p/b", "deleted");
+  await (await nextRequest()).respond(403);
+  assert.ok(requests[2].init.signal.aborted);
+  assert.deepEqual([pages[0], pages[1].status], [[{ path: "p/b" }], 403]);
+});
+
+for (let seed = 1; seed <= 5; seed++) {
+  test(`followNewest converges and never goes back, with seed ${seed}`, async () => {
+    let state = seed;
+    const random = (count) => (state = (state * 48271) % 2147483647) % count;
+    // In descending UTF-8 order. In UTF-16, the first two would be swapped.
+    const paths = ["p/😀", "p/\uffee", "p/c", "p/b/1", "p/b", "p/a"];
+    const limit = 1 + (seed % 3);
+    /** For each path, the last revision that was shown, and all later ones. Null means that there is no stream. */
+    const revisions = new Map(paths.map((path) => [path, [null]]));
+    const rows = () => paths.map((path) => ({ path, revision: revisions.get(path).at(-1) })).filter((r) => r.revision);
+    let token = "first";
+    let isShardDown = false;
+    let watch;
+    const notify = (label, event) => watch?.init.signal.aborted === false && watch.send(label, event, { metadata: {} });
+
+    async function serve(url, init) {
+      if (init.headers.get("authorization") !== `Bearer ${token}`) return new Response(null, { status: 401 });
+      if (init.method === "POST") {
+        watch = new Exchange(url, init);
+        watch.write(":\n\n");
+        if (!isShardDown) notify("p/", "listed");
+        return watch.response;
+      }
+      if (isShardDown) return new Response(null, { status: 503 });
+      const query = new URL(url).searchParams;
+      const rest = rows().filter(({ path }) => paths.indexOf(path) > paths.indexOf(query.get("after")));
+      const streams = rest.slice(0, 1 + random(Number(query.get("limit")))); // A page may end early.
+      await new Promise((resolve) => setTimeout(resolve, 200 * random(2)));
+      return Response.json({ streams, next: rest.length > streams.length ? streams.at(-1).path : undefined });
+    }
+
+    let shown = [];
+    async function view() {
+      const { followNewest } = open({ url: [A, B], fetch: serve, token: () => token });
+      for await (shown of followNewest("p/", { limit, signal: stop.signal })) {
+        const covered = shown.length === limit ? paths.slice(0, paths.indexOf(shown.at(-1).path) + 1) : paths;
+        for (const path of covered) {
+          const index = revisions.get(path).indexOf(shown.find((row) => row.path === path)?.revision ?? null);
+          assert.ok(index >= 0, `${path} went back to an older state`);
+          revisions.get(path).splice(0, index);
+        }
+        if (random(4) === 0) await new Promise((resolve) => setTimeout(resolve, 1000));
+      }
+    }
+    let failure;
+    view().catch((error) => (failure = error));
+
+    for (let round = 1; round <= 20; round++) {
+      const fault = ["none", "none", "disconnect", "new token", "shard down"][random(5)];
+      if (fault === "disconnect") await watch?.cut();
+      if (fault === "new token") token = `token-${round}`;
+      isShardDown = fault === "shard down";
+      for (let step = random(5); step >= 0; step--) {
+        const path = paths[random(paths.length)];
+        const revision = random(3) === 0 ? null : round * 10 + step;
+        revisions.get(path).push(revision);
+        if (!isShardDown) await notify(`p/ ${encodeURI(path)}`, revision ? "changed" : "deleted");
+        await advance(150 * random(3));
+      }
+      isShardDown = false;
+      if (fault === "shard down") await notify("p/", "listed");
+      for (let waitedMs = 0; JSON.stringify(shown) !== JSON.stringify(rows().slice(0, limit)); waitedMs += 50) {
+        assert.ifError(failure);
+        assert.ok(waitedMs < 15_000, `the page did not converge in round ${round}`);
+        await advance(50);
+      }
+    }
+    assert.ifError(failure);
+  });
+}

@@ -12,7 +12,7 @@ from durable_streams_client import errors
 from durable_streams_client._internal import encoding
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.transport.advice import find_advice
-from durable_streams_client.transport.base import EmitEvent
+from durable_streams_client.transport.base import EmitEvent, OnChange
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DEPLOYMENT_KEY, is_other_deployment
 from durable_streams_client.transport.grpc import codec
@@ -188,9 +188,11 @@ class GrpcTransport:
         page = await self._invoke(lambda target: getattr(self._stub(target), method), request, timeout_s, kind)
         return [PrefixUsage(g.prefix, g.streams, g.size_bytes, g.forked_streams) for g in page.groups], page.next
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
         """Call ``List``."""
-        request = pb.ListRequest(prefix=prefix, after=after, limit=limit, forks_of=forks_of)
+        request = pb.ListRequest(prefix=prefix, after=after, limit=limit, forks_of=forks_of, descending=descending)
         return codec.decode_list(await self._invoke(lambda target: self._stub(target).List, request, timeout_s))
 
     async def read(
@@ -221,13 +223,25 @@ class GrpcTransport:
     ) -> None:
         """Call ``WatchPrefix``."""
         streams = [pb.KnownStream(path=path, stream_id=stream.stream_id) for path, stream in known.items()]
+        request = pb.WatchPrefixRequest(prefix=prefix, known=streams)
+        await self._run_watch(request, lambda call: _emit_prefix_events(call, offset, emit))
+
+    async def watch_changes(self, prefix: str, on_change: OnChange) -> None:
+        """Call ``WatchPrefix`` with ``changes_only``."""
+        request = pb.WatchPrefixRequest(prefix=prefix, changes_only=True)
+        await self._run_watch(request, lambda call: _report_changes(call, on_change))
+
+    async def _run_watch(
+        self,
+        request: pb.WatchPrefixRequest,
+        receive: Callable[[AsyncIterable[pb.WatchPrefixResponse]], Awaitable[None]],
+    ) -> None:
         routes = self._table.default
         target = routes.choose(loop_time())
-        request = pb.WatchPrefixRequest(prefix=prefix, known=streams)
         call = self._stub(target).WatchPrefix(request, metadata=self._metadata())
         try:
             async with routes.interrupt_if_stale(target):
-                await _emit_prefix_events(call, offset, emit)
+                await receive(call)
         except grpc.aio.AioRpcError as error:
             failure = decode_status(target, error)
             if isinstance(failure, errors.UnavailableError) or is_other_deployment(failure):
@@ -399,6 +413,22 @@ async def _emit_prefix_events(call: AsyncIterable[pb.WatchPrefixResponse], offse
                 await emit(PrefixListed())
             case "interrupted" if is_listed:
                 # If the next node cannot list the shard either, its call continues and reports the other shards.
+                return
+
+
+async def _report_changes(call: AsyncIterable[pb.WatchPrefixResponse], on_change: OnChange) -> None:
+    """Report the events of a ``WatchPrefix`` call with ``changes_only``. Return if another node should take over."""
+    is_listed = False
+    async for response in call:
+        match response.WhichOneof("event"):
+            case "changed":
+                on_change(response.changed.path)
+            case "deleted":
+                on_change(response.deleted)
+            case "listed":
+                is_listed = True
+                on_change(None)
+            case "interrupted" if is_listed:
                 return
 
 

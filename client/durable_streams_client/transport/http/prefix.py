@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, unquote
 
-from durable_streams_client import types
+from durable_streams_client import errors, types
 from durable_streams_client._internal.encoding import dump_json
-from durable_streams_client.transport.base import EmitEvent
+from durable_streams_client._internal.tasks import race
+from durable_streams_client.transport.base import EmitEvent, OnChange
 from durable_streams_client.transport.http import codec
 from durable_streams_client.transport.http.sse import Event
 
@@ -88,16 +89,7 @@ class PrefixRead:
     async def run(self, prefix: str, offset: types.Offset) -> None:
         """Emit events until the caller must resume. Raises DurableStreamError if a request or the prefix fails."""
         batches = _split(self._create_entries(prefix, offset))
-        tasks = [asyncio.create_task(self._request(batch)) for batch in batches]
-        tasks.append(asyncio.create_task(self._wait_for_unread_stream()))
-        try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-        for task in done:
-            task.result()
+        await race(*map(self._request, batches), self._wait_for_unread_stream())
 
     def _create_entries(self, prefix: str, offset: types.Offset) -> list[_Entry]:
         reported_at_ms = max((stream.reported_at_ms for stream in self._known.values()), default=0)
@@ -182,8 +174,7 @@ class PrefixRead:
     async def _handle_error(self, event: Event) -> None:
         fields = json.loads(event.data)
         read = self._find_read(event.id)
-        response = codec.Response(fields["status"], {}, b'{"error":%b}' % event.data)
-        error = codec.decode_error(response, "GET", read.path if read else "", [])
+        error = _decode_error(event, read.path if read else "")
         if fields["retrying"]:
             if fields["status"] == 429 and not self._has_warned:
                 self._has_warned = True
@@ -195,6 +186,25 @@ class PrefixRead:
         is_reported_by_prefix = fields["code"] in ("not_found", "deleted")
         if read is not None and not is_reported_by_prefix:
             await self._emit(types.StreamFailed(read.path, error))
+
+
+async def read_changes(prefix: str, on_change: OnChange, send: Callable[[bytes], AsyncGenerator[Event, None]]) -> None:
+    """Report the changes under a prefix until the response ends. Raises DurableStreamError if the prefix fails."""
+    entry = {"id": _PREFIX_ID, "url": quote(prefix), "include": "changes"}
+    async with aclosing(send(dump_json({"prefixes": [entry]}))) as events:
+        async for event in events:
+            match event.type:
+                case "changed" | "deleted":
+                    on_change(unquote(event.id.partition(" ")[2]))
+                case "listed":
+                    on_change(None)
+                case "error" if not json.loads(event.data)["retrying"]:
+                    raise _decode_error(event, "")
+
+
+def _decode_error(event: Event, path: str) -> errors.DurableStreamError:
+    response = codec.Response(json.loads(event.data)["status"], {}, b'{"error":%b}' % event.data)
+    return codec.decode_error(response, "GET", path, [])
 
 
 def _split(entries: list[_Entry]) -> list[list[_Entry]]:

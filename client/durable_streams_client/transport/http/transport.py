@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import json
 import ssl
-from collections.abc import AsyncGenerator, Awaitable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Mapping
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any, TypeVar
@@ -16,12 +16,12 @@ from durable_streams_client import errors
 from durable_streams_client._internal.retry import RequestKind
 from durable_streams_client.errors import DurableStreamError
 from durable_streams_client.transport.advice import find_advice, with_advice
-from durable_streams_client.transport.base import EmitEvent
+from durable_streams_client.transport.base import EmitEvent, OnChange
 from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
-from durable_streams_client.transport.http.prefix import PrefixRead
+from durable_streams_client.transport.http.prefix import PrefixRead, read_changes
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.retry_loop import retry_request
 from durable_streams_client.transport.tls import Tls
@@ -281,11 +281,15 @@ class HttpTransport:
         response = await self._request(method, codec.PREFIX_PATH, loop_time() + timeout_s, params=params)
         return codec.decode_prefix_page(response)
 
-    async def list_streams(self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "") -> Listing:
+    async def list_streams(
+        self, prefix: str, after: str, limit: int, timeout_s: float, forks_of: str = "", *, descending: bool = False
+    ) -> Listing:
         """Send a GET to the base URL."""
         params = {"prefix": prefix, "after": after, "limit": str(limit)}
         if forks_of:
             params["forks_of"] = forks_of
+        if descending:
+            params["order"] = "desc"
         return codec.decode_list(await self._request("GET", "", loop_time() + timeout_s, params=params))
 
     async def read(
@@ -314,8 +318,16 @@ class HttpTransport:
     ) -> None:
         """Send multiplexed reads."""
         self._check_open()
+        await self._run_watch(PrefixRead(known, emit, self._read_multiplexed).run(prefix, offset))
+
+    async def watch_changes(self, prefix: str, on_change: OnChange) -> None:
+        """Send a multiplexed read."""
+        self._check_open()
+        await self._run_watch(read_changes(prefix, on_change, self._read_multiplexed))
+
+    async def _run_watch(self, watch: Coroutine[Any, Any, None]) -> None:
         try:
-            await self._start_request(PrefixRead(known, emit, self._read_multiplexed).run(prefix, offset))
+            await self._start_request(watch)
         except asyncio.CancelledError:
             if not self._closed:
                 raise
