@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import os
 import secrets
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -22,7 +23,6 @@ MODEL = os.environ.get("OPENAI_MODEL", "gpt-5-mini")
 SIGNING_KEY = tokens.signing_key(Path(os.environ["DURABLE_STREAMS_AUTH_FILE"]))
 READ_TOKEN_TTL_S = float(os.environ.get("CHAT_TOKEN_TTL", "60"))
 PREFIXES = ["tenants/", "logins/", "deleted/", "wakes/"]
-WAKE_STREAM = "wakes/agents"
 
 client = Client(
     os.environ["DURABLE_STREAMS_TARGET"],
@@ -49,7 +49,7 @@ async def run_task(work: WorkItem) -> None:
 
 
 async def run_agent() -> None:
-    async with client.worker(WAKE_STREAM) as worker:
+    async with client.worker("wakes/agents") as worker:
         await worker.run(run_task)
 
 
@@ -57,7 +57,7 @@ async def run_agent() -> None:
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
     async with client, chats, asyncio.TaskGroup() as group:
         for user in PASSWORDS:  # With a subscription for each user, a slow task occupies only one agent.
-            await client.subscription(user).create(f"{tenant_prefix(user)}tasks", wake_stream=WAKE_STREAM, lease_s=5)
+            await client.subscription(user).create(f"{tenant_prefix(user)}tasks", wake_stream="wakes/agents", lease_s=5)
         agents = [group.create_task(run_agent()) for _ in range(4)]
         yield
         for agent in agents:
@@ -144,7 +144,7 @@ async def stop(chat_id: str, response_id: str, user: User) -> Response:
 async def queue_task(text: Field, user: User) -> None:
     tasks = client.stream(f"{tenant_prefix(user)}tasks", content_type="application/json")
     await tasks.create()
-    await tasks.append([f"task-{secrets.token_hex(8)}", user, text])
+    await tasks.append([f"{time.time_ns() // 10**6}-task-{secrets.token_hex(8)}", user, text])  # IDs sort by time.
 
 
 app.mount("/", StaticFiles(directory=Path(__file__).parent / "built", html=True))

@@ -1,4 +1,4 @@
-// The user's runs. One request reads them all directly from the cluster, so they update while the backend is down.
+// The runs of the user's newest chats. They come directly from the cluster, so they update while the backend is down.
 import { useEffect, useState } from "react"
 import { get, pageUrl, post } from "./api.js"
 
@@ -14,22 +14,39 @@ async function fetchToken() {
   }
 }
 
-async function followRuns({ url, prefix }, onChange, signal) {
+async function followRuns({ url, prefix }, onChange, onError, signal) {
   const origins = url.split(",")
   const { connect } = await import(`${origins[0]}/durable-streams.js`)
-  const { follow } = connect({
+  const { followNewest, followStream } = connect({
     url: origins.map((origin) => `${origin}/v1/stream/`),
     token: fetchToken, // This is called again when the token expires or is revoked.
   })
   const runs = new Map()
-  for await (const { type, path, data } of follow(prefix, { signal })) {
-    // Each run is a stream of the AI SDK's chunks, at CHAT_ID/-/RESPONSE_ID.
-    const [chatId, id] = path?.slice(prefix.length).split("/-/") ?? []
-    if (!id) continue
-    if (type === "created") runs.set(id, { id, chatId, status: "running", text: "" })
-    if (type === "data") runs.set(id, data.reduce(applyChunk, runs.get(id)))
-    if (type === "deleted") runs.delete(id)
-    onChange([...runs.values()].reverse())
+  const show = () => onChange([...runs.values()].sort((a, b) => b.createdAt.localeCompare(a.createdAt)))
+
+  async function readRun(path, reading) {
+    for await (const { type, data } of followStream(path, { signal: AbortSignal.any([signal, reading.signal]) })) {
+      if (type === "data") runs.set(path, data.reduce(applyChunk, runs.get(path)))
+      show()
+    }
+  }
+
+  for await (const page of followNewest(prefix, { limit: 50, signal })) {
+    for (const [path, run] of runs) {
+      if (page.some((stream) => stream.path === path)) continue
+      run.reading.abort()
+      runs.delete(path)
+    }
+    for (const { path, createdAt } of page) {
+      // Each run is a stream of the AI SDK's chunks, at CHAT_ID/-/RESPONSE_ID.
+      const [chatId, id] = path.slice(prefix.length).split("/-/")
+      if (!id || runs.has(path)) continue
+      const reading = new AbortController()
+      runs.set(path, { id, chatId, createdAt, reading, status: "running", text: "" })
+      // A run that is deleted leaves with the next page.
+      readRun(path, reading).catch((error) => [404, 410].includes(error.status) || onError(error))
+    }
+    show()
   }
 }
 
@@ -43,7 +60,7 @@ export function Dashboard({ session, chats }) {
   const [error, setError] = useState()
   useEffect(() => {
     const controller = new AbortController()
-    followRuns(session, setRuns, controller.signal).catch(setError)
+    followRuns(session, setRuns, setError, controller.signal).catch(setError)
     return () => controller.abort()
   }, [session])
   // The runs have the order of the chat list. A chat that is not listed yet comes first.
@@ -72,7 +89,7 @@ function Run({ chatId, title, status, text }) {
     <a className={`run ${status}`} href={pageUrl(chatId)}>
       <span className="title">{title || "New chat"}</span>
       <small>
-        <b>{status}</b> · {chatId.startsWith("task-") ? "agent" : "chat"} · <data>{text.length}</data> characters
+        <b>{status}</b> · {chatId.includes("-task-") ? "agent" : "chat"} · <data>{text.length}</data> characters
       </small>
       <p>{text.length > PREVIEW_LENGTH ? text.slice(-PREVIEW_LENGTH).replace(/^\S* /, "… ") : text}</p>
     </a>

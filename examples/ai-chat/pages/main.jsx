@@ -61,7 +61,7 @@ async function loadPage() {
   const query = new URLSearchParams(location.search)
   if (query.has("login")) return <Login />
   const session = await get("/session")
-  const id = query.get("chat") || generateId()
+  const id = query.get("chat") || `${Date.now()}-${generateId()}` // The dashboard needs IDs that sort by time.
   history.replaceState(null, "", pageUrl(id))
   const { messages } = await get(chatPath(id))
   return <App session={session} id={id} messages={messages} />
