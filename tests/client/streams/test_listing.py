@@ -17,12 +17,14 @@ from durable_streams_client import Client, ListedStream, PermissionDeniedError, 
 from durable_streams_client.streams import listing
 from durable_streams_cluster import EmbeddedNode
 from durable_streams_cluster.api import prefix_watch
+from durable_streams_cluster.auth.jwt_verifier import LEEWAY_S
 from durable_streams_cluster.service import listing_changes
 from durable_streams_cluster.streams.commands import Delete, ReplaceMetadata
 from tests.client.streams.test_prefix import both_transports, connect, running_client
 from tests.cluster.auth.factories import SIGNING_KEY
+from tests.cluster.http_api.test_auth import start_authenticated_app, token
 from tests.support.sharded import Deployment, running_shards
-from tests.support.virtual_time_node import append, create, start_node
+from tests.support.virtual_time_node import WALL_START_MS, World, append, create, start_node
 
 real_time = pytest.mark.loop("asyncio", timeout_s=60, tasks_end_within_s=20)
 virtual_time = pytest.mark.loop("virtual")
@@ -97,6 +99,21 @@ async def test_change_below_the_page_causes_no_listing(monkeypatch: pytest.Monke
         assert list_streams.call_count == 0
         await world.streams.submit(Delete("b"))
         assert [stream.path for stream in await next_page] == ["c"]
+
+
+@virtual_time
+async def test_page_continues_with_new_token() -> None:
+    server = await start_authenticated_app()
+    current_token = token("list:chats/", exp=WALL_START_MS // 1000 + 5 - LEEWAY_S)
+    async with (
+        Client(server.app, token=lambda: current_token) as client,
+        aclosing(client.follow_newest("chats/")) as pages,
+    ):
+        assert len(await anext(pages)) == 1
+        current_token = token("list:chats/")
+        await asyncio.sleep(10)
+        await server.world.streams.submit(Delete("chats/1"))
+        assert await anext(pages) == []
 
 
 class Run(NamedTuple):
