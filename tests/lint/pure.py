@@ -11,7 +11,6 @@ PURE_PACKAGES = (
     f"{CLUSTER}.replica",
     f"{CLUSTER}.streams",
     f"{CLUSTER}.config",
-    f"{CLIENT}._internal",
 )
 
 _MODULES_BY_PACKAGE = {
@@ -32,6 +31,7 @@ _MODULES_BY_PACKAGE = {
     COMMON: "parsing",
     PROTO: "lib0 proxy_headers scopes slots",
     CLIENT: "errors types",
+    f"{CLIENT}._internal": "encoding retry tenants",
     f"{CLIENT}.cli": "admin_output argtypes",
     f"{CLIENT}.transport": "http.codec",
     f"{CLIENT}.yjs": "updates",

@@ -24,7 +24,7 @@ from tests.client.streams.test_prefix import both_transports, connect, running_c
 from tests.cluster.auth.factories import SIGNING_KEY
 from tests.cluster.http_api.test_auth import start_authenticated_app, token
 from tests.support.sharded import Deployment, running_shards
-from tests.support.virtual_time_node import WALL_START_MS, World, append, create, start_node
+from tests.support.virtual_time_node import WALL_START_MS, append, create, start_node
 
 real_time = pytest.mark.loop("asyncio", timeout_s=60, tasks_end_within_s=20)
 virtual_time = pytest.mark.loop("virtual")
