@@ -12,13 +12,16 @@ import asyncio
 import contextlib
 import os
 import re
+import secrets
 import subprocess
 import sys
 import tempfile
 import threading
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import IO, Any
 
+from durable_streams_client import tokens
 from durable_streams_client.errors import NodeNotReadyError
 
 __all__ = ["NodeNotReadyError", "NodeProcess", "RunningNode", "running_node"]
@@ -41,13 +44,38 @@ class RunningNode:
     """The base URL of ``/livez``, ``/readyz`` and ``/metrics``."""
     pid: int
     """The node's process ID."""
+    signing_key: str | None = field(default=None, repr=False)
+    """The key for ``tokens.mint``, or None if the node was started without ``auth``."""
+
+    def mint(self, **arguments: Any) -> str:
+        """Create a token for this node.
+
+        Args:
+            arguments: The keyword arguments of ``tokens.mint``, such as ``read="chats/"`` and ``subject="ann"``.
+                Without any, the token allows every operation on every stream, and has the ``admin`` scope.
+
+        Returns:
+            The token.
+
+        Raises:
+            ValueError: The node was started without ``auth``, or ``tokens.mint`` rejects the arguments.
+        """
+        if self.signing_key is None:
+            raise ValueError("this node has no signing key; use durable_streams_auth_node or running_node(auth=True)")
+        if not arguments:
+            return tokens.mint(self.signing_key, all="*", allow=["admin"])
+        return tokens.mint(self.signing_key, **arguments)
 
 
 class NodeProcess:
     """The single-use context manager that :func:`running_node` returns. Supports ``with`` and ``async with``."""
 
-    def __init__(self, arguments: Sequence[str], ready_timeout_s: float, stop_timeout_s: float) -> None:
+    def __init__(
+        self, arguments: Sequence[str], ready_timeout_s: float, stop_timeout_s: float, *, auth: bool = False
+    ) -> None:
         self._arguments = arguments
+        self._signing_key = secrets.token_hex(32) if auth else None
+        self._auth_file: IO[str] | None = None
         self._ready_timeout_s = ready_timeout_s
         self._stop_timeout_s = stop_timeout_s
         self._timed_out = False
@@ -80,6 +108,11 @@ class NodeProcess:
     def _start(self) -> None:
         # -P keeps the current directory off sys.path, so that the user's files cannot shadow our modules.
         command = [sys.executable, "-P", "-m", "durable_streams_cluster.cli.child", "serve", *self._arguments]
+        if self._signing_key is not None:
+            self._auth_file = tempfile.NamedTemporaryFile("w", suffix=".toml")  # noqa: SIM115  # Closed with the log.
+            self._auth_file.write(f'[signing]\nkeys = ["{self._signing_key}"]\n')
+            self._auth_file.flush()
+            command += ["--auth-file", self._auth_file.name]
         # These variables are meant for the code under test, not for this node.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DURABLE_STREAMS_")}
         self._log = tempfile.TemporaryFile()  # noqa: SIM115  # Closed when the node stops.
@@ -112,7 +145,11 @@ class NodeProcess:
             raise NodeNotReadyError(f"the node {reason}; last log lines:\n{self._read_log_tail()}")
         addresses = dict(re.findall(r" (http|grpc|ops)=(\S+)", line.decode()))
         return RunningNode(
-            addresses["grpc"], f"http://{addresses['http']}", f"http://{addresses['ops']}", self._child.pid
+            addresses["grpc"],
+            f"http://{addresses['http']}",
+            f"http://{addresses['ops']}",
+            self._child.pid,
+            self._signing_key,
         )
 
     def _on_ready_timeout(self) -> None:
@@ -129,7 +166,7 @@ class NodeProcess:
         finally:
             child.kill()
             child.wait()
-            for file in (child.stdin, child.stdout, self._log):
+            for file in (child.stdin, child.stdout, self._log, self._auth_file):
                 if file is not None:
                     file.close()
 
@@ -142,6 +179,7 @@ class NodeProcess:
 def running_node(
     data_dir: str | os.PathLike[str] | None = None,
     *,
+    auth: bool = False,
     arguments: Sequence[str] = (),
     ready_timeout_s: float = 60.0,
     stop_timeout_s: float = 30.0,
@@ -153,6 +191,7 @@ def running_node(
 
     Args:
         data_dir: The data directory, which may hold data from an earlier run. If None, data is kept in memory.
+        auth: Require a token in every request. The node gets a random signing key; see :meth:`RunningNode.mint`.
         arguments: Extra arguments for ``durable-streams serve``, such as ``["--long-poll-timeout", "1s"]``.
         ready_timeout_s: How long to wait for the node to become ready, in seconds.
         stop_timeout_s: How long to wait for a graceful shutdown, in seconds.
@@ -166,4 +205,4 @@ def running_node(
     """
     storage = ["--in-memory"] if data_dir is None else ["--data-dir", os.fspath(data_dir)]
     addresses = [argument for name in LISTENERS for argument in (f"--{name}", "127.0.0.1:0")]
-    return NodeProcess([*storage, *addresses, *arguments], ready_timeout_s, stop_timeout_s)
+    return NodeProcess([*storage, *addresses, *arguments], ready_timeout_s, stop_timeout_s, auth=auth)

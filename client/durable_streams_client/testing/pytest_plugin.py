@@ -19,6 +19,13 @@ def durable_streams_node() -> Iterator[RunningNode]:
         yield node
 
 
+@pytest.fixture(scope="session")
+def durable_streams_auth_node() -> Iterator[RunningNode]:
+    """Run one in-memory node that requires tokens. Its ``mint`` method creates them with its ``signing_key``."""
+    with running_node(auth=True) as node:
+        yield node
+
+
 @pytest.fixture
 def durable_streams_prefix(request: pytest.FixtureRequest) -> str:
     """Return a unique path prefix that contains the test's name and has no trailing slash."""

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.integration
 
 TESTS = """\
 import pytest
+from durable_streams_client import AuthenticationError, PermissionDeniedError
 from durable_streams_client.sync import Client
 
 paths = []
@@ -29,6 +30,17 @@ def test_list(durable_streams_node):
         listed = [stream.path for stream in client.list(prefix="test_create-")]
     assert sorted(listed) == sorted(f"{path}/chat" for path in paths)
     assert len(listed) == 2
+
+def test_auth(durable_streams_auth_node):
+    node = durable_streams_auth_node
+    with Client(node.target, token=node.mint()) as backend:
+        backend.stream("ann/chat").create()
+        with Client(node.url, token=node.mint(read="ann/", subject="ann")) as ann:
+            ann.stream("ann/chat").head()
+            with pytest.raises(PermissionDeniedError):
+                ann.stream("ann/chat").delete()
+    with Client(node.url) as anonymous, pytest.raises(AuthenticationError):
+        anonymous.stream("ann/chat").head()
 """
 
 
@@ -50,4 +62,4 @@ def test_provides_session_node_and_unique_prefixes(tmp_path: Path) -> None:
         [*command, "-p", "no:cacheprovider"], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
     )
     assert process.returncode == 0, process.stdout + process.stderr
-    assert "3 passed" in process.stdout
+    assert "4 passed" in process.stdout
