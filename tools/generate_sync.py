@@ -90,6 +90,8 @@ THREAD_SAFE = {
 CONSTRUCTORS = {"Client": ("LoopThread()", "client.Client"), "StreamDB": ("stream.loop", "db.StreamDB")}
 """For each class that users construct, the expressions for its loop and its asyncio class."""
 
+WRAPPER_BASES = (_blocking.Wrapper, _blocking.ForkSafeWrapper)
+
 BLOCKING_NAMES = {
     "aclose": "close",
     "__aenter__": "__enter__",
@@ -103,7 +105,7 @@ def find_bases(module: ModuleType) -> dict[type, type]:
     """Return the base classes in a ``_blocking`` module, by the asyncio class that each one wraps."""
     bases = {}
     for base in vars(module).values():
-        if inspect.isclass(base) and base.__base__ is _blocking.Wrapper:
+        if inspect.isclass(base) and base.__base__ in WRAPPER_BASES and base not in WRAPPER_BASES:
             (wrapped,) = get_args(vars(base)["__orig_bases__"][0])
             bases[get_origin(wrapped) or wrapped] = base
     return bases
@@ -206,6 +208,8 @@ def render_body(cls: type, method: Function) -> tuple[str, str]:
         return returns.replace("Async", "", 1), f"yield from self.loop.iterate({call})"
     if isinstance(function, property):
         call = f"self.inner.{method.name}"
+    elif method.name in ("aclose", "__aexit__") and returns == "None":
+        call = f"self.loop.run_cleanup({call})"
     elif inspect.iscoroutinefunction(function):
         call = f"self.loop.run({call})"
     elif not is_listed(THREAD_SAFE, cls, method.name):

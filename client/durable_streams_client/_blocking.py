@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import client
+from durable_streams_client._internal.threads import ThreadFuture
 from durable_streams_client._loop_thread import LoopThread, next_or_none
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams import attempt, consumer, producer, stream
@@ -24,13 +25,30 @@ class Wrapper(Generic[T]):
     """An object of the asyncio API, and the loop on which it runs."""
 
     def __init__(self, loop: LoopThread, inner: T) -> None:
-        self.loop, self.inner = loop, inner
+        self._loop = loop
+        self.inner = inner
+
+    @property
+    def loop(self) -> LoopThread:
+        """The loop of the process that created this object. It rejects calls from a forked child."""
+        return self._loop
 
 
-class Client(Wrapper[client.Client]):
+class ForkSafeWrapper(Wrapper[T]):
+    """A wrapper that a forked child may use, because its object has no state that processes must not share."""
+
+    @property
+    def loop(self) -> LoopThread:
+        """The loop of the current process."""
+        return self._loop.for_this_process()
+
+
+class Client(ForkSafeWrapper[client.Client]):
     """A blocking, thread-safe client for one cluster, over gRPC or HTTP.
 
-    A client belongs to the process that created it. One client per process is enough.
+    One client is enough, and it may be created at module level: a forked child opens its own connections. Use an HTTP
+    URL in servers that fork or use gevent. gRPC raises ``DurableStreamError`` under gevent and eventlet, and in a
+    process that was forked after its parent had used gRPC.
 
     In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
     ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
@@ -50,7 +68,7 @@ class Client(Wrapper[client.Client]):
         self._close()
 
 
-class Stream(Wrapper[stream.Stream]):
+class Stream(ForkSafeWrapper[stream.Stream]):
     """A lightweight, blocking handle to the stream at one path. Created by ``Client.stream``."""
 
 
@@ -142,7 +160,7 @@ class Producer(Wrapper[producer.Producer]):
     async def _enqueue(
         self, append: Callable[[Any], Awaitable[producer.Acknowledgement]], data: Any
     ) -> "Future[AppendResult]":
-        acknowledged: Future[AppendResult] = Future()
+        acknowledged: Future[AppendResult] = ThreadFuture()
         acknowledged.set_running_or_notify_cancel()  # Make the future uncancellable.
 
         def on_done(ack: "asyncio.Future[AppendResult]") -> None:
@@ -173,7 +191,7 @@ class Attempt(Wrapper[attempt.Attempt]):
         return self.loop.iterate(self.inner.iterate(source))
 
 
-class Subscription(Wrapper[subscription.Subscription]):
+class Subscription(ForkSafeWrapper[subscription.Subscription]):
     """A blocking handle to a subscription: a durable cursor over many streams that wakes a worker on new data."""
 
 

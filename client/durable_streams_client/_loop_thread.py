@@ -1,17 +1,19 @@
 """The background event loop of a blocking client, and its behavior on interrupts, forks and exit."""
 
+import _socket
 import asyncio
 import atexit
 import contextlib
 import os
-import threading
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterator
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError, Executor, Future
 from contextvars import Context
+from functools import partial
 from typing import Any, TypeVar
 
+from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal, find_greenlet_library
+from durable_streams_client._internal.threads import ThreadFuture, call_in_thread, create_native_lock, start_thread
 from durable_streams_client.errors import ClientClosedError
-from durable_streams_client.transport.session import ONE_CLIENT_PER_LOOP
 
 T = TypeVar("T")
 
@@ -34,18 +36,55 @@ class _EventLoop(asyncio.SelectorEventLoop):
                 raise
             return asyncio.Handle(callback, args, self, context)
 
+    def abort_connections(self) -> None:
+        """Close the connections that are still open. Under gevent, that is impossible after this thread has ended."""
+        for transport in list(self._transports.values()):  # type: ignore[attr-defined]
+            transport.abort()
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: Executor | None, func: Callable[..., T], *args: Any
+    ) -> "asyncio.Future[T]":
+        if executor is None and find_greenlet_library():
+            # The workers of the default executor would be greenlets in this thread, which can block the loop.
+            return asyncio.wrap_future(call_in_thread(func, *args), loop=self)
+        return super().run_in_executor(executor, func, *args)
+
+    async def getaddrinfo(
+        self,
+        host: bytes | str | None,
+        port: bytes | str | int | None,
+        *,
+        family: int = 0,
+        type: int = 0,  # noqa: A002
+        proto: int = 0,
+        flags: int = 0,
+    ) -> Any:
+        # Bypass monkey patching. The patched function would start a hub and a thread pool for each lookup.
+        return await self.run_in_executor(None, _socket.getaddrinfo, host, port, family, type, proto, flags)
+
 
 class LoopThread:
-    """An event loop in a background thread, which starts with the first call."""
+    """An event loop in a background thread, which starts with the first call. It belongs to one process."""
 
     def __init__(self) -> None:
         self._pid = os.getpid()
-        self._lock = threading.Lock()
-        self._running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
-        self._thread: threading.Thread | None = None
-        """The loop's thread. Unlike ``_running``, it stays set during ``close``, which runs callbacks on it."""
+        self._per_process = ProcessLocal(self, LoopThread._create_replacement)
+        self._lock = create_native_lock()
+        self._started: ThreadFuture[asyncio.AbstractEventLoop] = ThreadFuture()
+        self._loop: _EventLoop | None = None
+        self._join_thread: Callable[[], None] | None = None
         self._closed = False
         self._tracked: set[Future[Any]] = set()
+
+    def for_this_process(self) -> "LoopThread":
+        """Return this object, or the one that replaces it in a forked child."""
+        return self._per_process.get()
+
+    def _create_replacement(self) -> "LoopThread":
+        replacement = LoopThread()
+        replacement._per_process = self._per_process
+        replacement._closed = self._closed
+        return replacement
 
     def track(self, future: "Future[Any]") -> None:
         """Fail ``future`` if it is still pending when the loop closes. Must be called on the loop."""
@@ -60,6 +99,13 @@ class LoopThread:
         except BaseException:
             future.cancel()
             raise
+
+    def run_cleanup(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine that closes an object. Do nothing in a forked child, because the parent still uses it."""
+        if self._pid == os.getpid():
+            self.run(coroutine)
+        else:
+            coroutine.close()
 
     def wait(self, future: "Future[T]") -> T:
         """Return the result of a submitted coroutine. An interrupt of the caller leaves it running."""
@@ -95,27 +141,55 @@ class LoopThread:
 
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
         """Schedule a coroutine on the loop. The loop's own thread must not do this: waiting would deadlock it."""
-        if self._is_current_thread():
+        future: ThreadFuture[T] = ThreadFuture()
+        try:
+            self._check_caller()
+            loop = self._start()
+            with self._lock:
+                self._check_open()
+                loop.call_soon_threadsafe(_start_task, coroutine, future)
+        except Exception:
             coroutine.close()
-            raise RuntimeError("an acknowledgement callback must not call blocking methods; use another thread")
+            raise
+        return future
+
+    def _check_caller(self) -> None:
         if self._pid != os.getpid():
-            coroutine.close()
-            raise ClientClosedError(f"this client was created in another process; {ONE_CLIENT_PER_LOOP}")
-        with self._lock:
-            if self._closed:
-                coroutine.close()
-                raise ClientClosedError("this client was closed")
-            if self._running is None:
-                loop = _EventLoop()
-                # A daemon thread, so that a program that forgets to close its client still exits.
-                thread = threading.Thread(target=loop.run_forever, name="durable-streams", daemon=True)
-                self._running, self._thread = (loop, thread), thread
-                thread.start()
-                atexit.register(self.close)
-            return asyncio.run_coroutine_threadsafe(coroutine, self._running[0])
+            raise ClientClosedError(INHERITED_OBJECT)
+        if self._is_current_thread():
+            raise RuntimeError("an acknowledgement callback must not call blocking methods; use another thread")
 
     def _is_current_thread(self) -> bool:
-        return threading.current_thread() is self._thread
+        try:
+            return asyncio.get_running_loop() is self._loop and self._pid == os.getpid()
+        except RuntimeError:
+            return False
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ClientClosedError("this client was closed")
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        """Return the loop. Start its thread if necessary."""
+        with self._lock:
+            self._check_open()
+            if self._join_thread is None:
+                self._join_thread = start_thread(self._run_loop)
+                atexit.register(self.close)
+        return self._started.result()
+
+    def _run_loop(self) -> None:
+        # Under gevent, the loop's sockets belong to the thread that creates them.
+        try:
+            self._loop = _EventLoop()
+        except Exception as error:
+            self._started.set_exception(error)
+            return
+        self._started.set_result(self._loop)
+        with contextlib.closing(self._loop):
+            self._loop.run_forever()
+            self._loop.abort_connections()
+            self._loop.run_until_complete(asyncio.sleep(0))
 
     def close(self) -> None:
         """Cancel all tasks, stop the thread and fail the tracked futures."""
@@ -123,20 +197,45 @@ class LoopThread:
             return  # The thread belongs to the parent process.
         with self._lock:
             self._closed = True
-            running, self._running = self._running, None
-        if running is None:
+            join_thread = self._join_thread
+            self._join_thread = None
+        if join_thread is None:
             return
-        loop, thread = running
         atexit.unregister(self.close)
+        loop = self._started.result()
+        cancelled: ThreadFuture[None] = ThreadFuture()
+        loop.call_soon_threadsafe(_start_task, _cancel_all_tasks(), cancelled)
         with contextlib.suppress(CancelledError):
-            asyncio.run_coroutine_threadsafe(_cancel_all_tasks(), loop).result()
+            cancelled.result()
         loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
+        join_thread()
         for future in tuple(self._tracked):
             future.set_exception(
                 ClientClosedError("this client was closed; the request may or may not have taken effect")
             )
+
+
+def _start_task(coroutine: Coroutine[Any, Any, T], future: Future[T]) -> None:
+    """Run a coroutine in a task that completes ``future``. Cancelling either one cancels the other."""
+    task = asyncio.create_task(coroutine)
+
+    def cancel_task(_: Future[T]) -> None:
+        if future.cancelled():
+            task.get_loop().call_soon_threadsafe(task.cancel)
+
+    future.add_done_callback(cancel_task)
+    task.add_done_callback(partial(_copy_outcome, future))
+
+
+def _copy_outcome(future: Future[T], task: "asyncio.Task[T]") -> None:
+    if task.cancelled():
+        future.cancel()
+    if not future.set_running_or_notify_cancel():
+        return
+    if (error := task.exception()) is not None:
+        future.set_exception(error)
+    else:
+        future.set_result(task.result())
 
 
 async def _cancel_all_tasks() -> None:

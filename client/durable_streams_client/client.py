@@ -4,6 +4,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Self
 
 from durable_streams_client._internal import encoding
@@ -40,8 +41,9 @@ class Client:
             await chat.create(content_type="application/json")
             await chat.append({"text": "hi"})
 
-    A client belongs to the process that created it and to the first event loop that uses it. One client per process is
-    enough: over gRPC it keeps one connection per node and batches concurrent writes.
+    In each process, a client belongs to the first event loop that uses it. One client is enough: over gRPC it keeps one
+    connection per node and batches concurrent writes. A forked child opens its own connections, but cannot use gRPC if
+    its parent has done so.
 
     In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
     ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
@@ -60,9 +62,10 @@ class Client:
 
         Args:
             target: The ``HOST:PORT`` gRPC addresses of one or more nodes, as a list or a comma-separated string.
-                Alternatively one HTTP URL, such as ``https://example.com``, which requires the ``[http]`` extra. Stream
-                paths are relative to the URL's path, which defaults to ``/v1/stream``. ``EmbeddedNode.client`` passes
-                an ASGI application, which is called in this process.
+                Alternatively one or more HTTP URLs, such as ``https://example.com``, which require the ``[http]``
+                extra. The client uses one URL until it fails, and then the next. Stream paths are relative to the URL's
+                path, which defaults to ``/v1/stream``. ``EmbeddedNode.client`` passes an ASGI application, which is
+                called in this process.
             token: A bearer token, or a function that returns one. The function is called before each request, so that
                 it can refresh an expiring token. It must not block.
             headers: Extra headers for every HTTP request, or a function that returns them. An ``authorization`` header
@@ -76,8 +79,12 @@ class Client:
         """
         if isinstance(token, str):
             encoding.validate_token(token)
-        self.session = Session(_create_transport(target, token, headers, tls), timeout_s)
-        """The transport and default timeout that this client's handles share."""
+        self._session = Session(partial(_create_transport, target, token, headers, tls), timeout_s)
+
+    @property
+    def session(self) -> Session:
+        """The transport and default timeout that this client's handles share in this process."""
+        return self._session.for_this_process()
 
     def stream(self, path: str, *, content_type: str | None = None) -> Stream:
         """Create a handle to a stream. This sends no request, and the stream need not exist.
@@ -373,13 +380,13 @@ def _create_transport(
         from durable_streams_client.transport.grpc.transport import GrpcTransport
 
         return GrpcTransport(addresses, token, tls)
-    if len(addresses) > 1:
-        raise ValueError("a URL cannot be combined with other targets")
-    return create_http_transport(urls[0], token, headers, tls)
+    if urls != addresses:
+        raise ValueError("a URL cannot be combined with gRPC addresses")
+    return create_http_transport(urls, token, headers, tls)
 
 
 def create_http_transport(
-    url: str,
+    url: str | Sequence[str],
     token: Token | None,
     headers: RequestHeaders | None,
     tls: Tls | None,

@@ -38,7 +38,7 @@
     │   └── StorageFullError        retryable         the cluster is low on disk space
     ├── UnavailableError            retryable         the cluster is unreachable or has no leader
     ├── OutcomeUnknownError         maybe_applied     the request may or may not have taken effect
-    └── ClientClosedError                             the client is closed or belongs to another process
+    └── ClientClosedError                             the client is closed, or a fork copied the object
 
 If ``retryable`` is set, the request had no effect and may succeed later. If ``maybe_applied`` is set, it may have taken
 effect, so a retry could apply it twice; a ``Producer`` makes retries safe. If neither is set, an unchanged retry will
@@ -362,7 +362,7 @@ class OutcomeUnknownError(DurableStreamError):
 
 
 class ClientClosedError(DurableStreamError):
-    """The client or producer is closed, or the client belongs to another process or event loop."""
+    """The client or producer is closed, or the object belongs to another process or event loop."""
 
     code = "closed"
 

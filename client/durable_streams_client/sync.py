@@ -68,7 +68,9 @@ __all__ = [
 class Client(_blocking.Client):
     """A blocking, thread-safe client for one cluster, over gRPC or HTTP.
 
-    A client belongs to the process that created it. One client per process is enough.
+    One client is enough, and it may be created at module level: a forked child opens its own connections. Use an HTTP
+    URL in servers that fork or use gevent. gRPC raises ``DurableStreamError`` under gevent and eventlet, and in a
+    process that was forked after its parent had used gRPC.
 
     In addition to its documented errors, any request may raise ``AuthenticationError``, ``PermissionDeniedError``,
     ``BadRequestError``, ``OverloadedError`` or ``ClientClosedError``.
@@ -87,9 +89,10 @@ class Client(_blocking.Client):
 
         Args:
             target: The ``HOST:PORT`` gRPC addresses of one or more nodes, as a list or a comma-separated string.
-                Alternatively one HTTP URL, such as ``https://example.com``, which requires the ``[http]`` extra. Stream
-                paths are relative to the URL's path, which defaults to ``/v1/stream``. ``EmbeddedNode.client`` passes
-                an ASGI application, which is called in this process.
+                Alternatively one or more HTTP URLs, such as ``https://example.com``, which require the ``[http]``
+                extra. The client uses one URL until it fails, and then the next. Stream paths are relative to the URL's
+                path, which defaults to ``/v1/stream``. ``EmbeddedNode.client`` passes an ASGI application, which is
+                called in this process.
             token: A bearer token, or a function that returns one. The function is called before each request, so that
                 it can refresh an expiring token. It must not block.
             headers: Extra headers for every HTTP request, or a function that returns them. An ``authorization`` header
@@ -902,10 +905,10 @@ class Consumer(_blocking.Consumer):
 
     def close(self) -> None:
         """Cancel the underlying request and end any iteration in progress. Iterating again reconnects."""
-        self.loop.run(self.inner.aclose())
+        self.loop.run_cleanup(self.inner.aclose())
 
     def __exit__(self, *_: object) -> None:
-        self.loop.run(self.inner.__aexit__(*_))
+        self.loop.run_cleanup(self.inner.__aexit__(*_))
 
 
 class Producer(_blocking.Producer):
@@ -1068,7 +1071,7 @@ class Producer(_blocking.Producer):
         Raises:
             DurableStreamError: A batch failed, as for ``flush``.
         """
-        self.loop.run(self.inner.aclose())
+        self.loop.run_cleanup(self.inner.aclose())
 
     def __enter__(self) -> Self:
         self.loop.run(self.inner.__aenter__())
@@ -1077,7 +1080,7 @@ class Producer(_blocking.Producer):
     def __exit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self.loop.run(self.inner.__aexit__(exc_type, exc, traceback))
+        self.loop.run_cleanup(self.inner.__aexit__(exc_type, exc, traceback))
 
 
 class Attempt(_blocking.Attempt):
@@ -1418,7 +1421,7 @@ class Worker(_blocking.Worker):
         Raises:
             DurableStreamError: The acknowledgement failed. The work is redelivered when the lease expires.
         """
-        self.loop.run(self.inner.aclose())
+        self.loop.run_cleanup(self.inner.aclose())
 
     def __enter__(self) -> Self:
         self.loop.run(self.inner.__aenter__())
@@ -1427,4 +1430,4 @@ class Worker(_blocking.Worker):
     def __exit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self.loop.run(self.inner.__aexit__(exc_type, exc, traceback))
+        self.loop.run_cleanup(self.inner.__aexit__(exc_type, exc, traceback))

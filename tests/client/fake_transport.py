@@ -25,6 +25,9 @@ class FakeTransport:
         self.content_type = "text/plain"
         self.closed = False
 
+    def prepare(self) -> None:
+        pass
+
     def shard_of(self, path: str) -> int:
         return 0
 
@@ -69,7 +72,7 @@ class FakeTransport:
 
 def make_client(fake: Any) -> Client:
     client = Client("nowhere:1")
-    client.session = Session(fake, client.session.timeout())
+    client._session = Session(lambda: fake, client.session.timeout())
     return client
 
 

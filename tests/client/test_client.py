@@ -412,5 +412,5 @@ def test_rejects_invalid_target_or_token() -> None:
     for token in ("abc\n", "", "\u00e9"):
         with pytest.raises(ValueError, match="invalid token"):
             Client("a:1", token=token)
-    with pytest.raises(ValueError, match="a URL cannot be combined with other targets"):
+    with pytest.raises(ValueError, match="a URL cannot be combined with gRPC addresses"):
         Client(["http://a", "http://b"])

@@ -159,23 +159,3 @@ def test_blocking_call_in_callback_raises(server: Server) -> None:
         with stream.producer() as producer:
             producer.append("x").add_done_callback(callback)
         assert "must not call blocking methods" in str(errors[0])
-
-
-def test_rejects_use_after_fork(server: Server) -> None:
-    # Use HTTP, because gRPC may abort a process that is forked while its threads run.
-    program = (
-        "import os\n"
-        "from durable_streams_client.sync import Client\n"
-        "from durable_streams_client.errors import ClientClosedError\n"
-        f"c = Client('http://{LOOPBACK}:{server.ports['http']}')\n"
-        "c.stream('fork', content_type='a/b').create()\n"
-        "if not os.fork():\n"
-        "    try:\n"
-        "        c.stream('fork').head()\n"
-        "    except ClientClosedError as error:\n"
-        "        print(error, flush=True)\n"
-        "    os._exit(0)\n"
-        "os.wait()\n"
-    )
-    process = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert "created in another process; create one client per process" in process.stdout

@@ -19,6 +19,7 @@ from durable_streams_client.admin.purge import PurgeProgress, describe_progress
 from durable_streams_client.errors import AdminError
 from durable_streams_client.transport.advice import find_advice
 from durable_streams_client.transport.grpc.codec import was_not_sent
+from durable_streams_client.transport.grpc.process import find_grpc_obstacle, prepare_grpc
 from durable_streams_client.transport.grpc.transport import create_metadata_provider
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import Token
@@ -557,6 +558,9 @@ class Admin:
     @asynccontextmanager
     async def _connect(self, target: str) -> AsyncIterator[grpc.aio.Channel]:
         """Open a channel. Probe the port first and raise OSError if it is closed, which gRPC is slow to detect."""
+        if obstacle := find_grpc_obstacle():
+            raise AdminError(f"{obstacle}. Next step: use the HTTP routes under /v1/admin/, or a separate program")
+        prepare_grpc()
         host, _, port = target.rpartition(":")
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):

@@ -81,7 +81,7 @@ def _open_source(options: argparse.Namespace) -> Session:
         validate_token(token)
     tls = Tls(options.source_ca) if options.source_ca else None
     transport = create_http_transport(url, token, None, tls, unescaped=_UNESCAPED_CHARACTERS, follow_redirects=True)
-    return Session(transport, options.timeout)
+    return Session(lambda: transport, options.timeout)
 
 
 def _list_paths(options: argparse.Namespace) -> dict[str, str]:

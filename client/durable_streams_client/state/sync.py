@@ -123,7 +123,7 @@ class StreamDB(_blocking.StreamDB):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.loop.run(self.inner.__aexit__(*_))
+        self.loop.run_cleanup(self.inner.__aexit__(*_))
 
     def wait_for_txid(self, txid: str, *, timeout_s: float = 5.0) -> None:
         """Wait until a transaction's changes are visible in this database.
@@ -180,4 +180,4 @@ class StreamDB(_blocking.StreamDB):
 
     def close(self) -> None:
         """Stop reading the stream. The rows remain readable, and pending waits for transactions fail."""
-        self.loop.run(self.inner.aclose())
+        self.loop.run_cleanup(self.inner.aclose())

@@ -49,6 +49,7 @@ class PageFetcher:
         return self
 
     async def __anext__(self) -> Page:
+        self._session.check_process()
         if self._offset is None:
             self._offset = await self._resolve_start()
         loop = asyncio.get_running_loop()

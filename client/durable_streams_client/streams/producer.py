@@ -315,6 +315,7 @@ class Producer:
             UnavailableError: A batch could not be delivered within ``delivery_timeout_s`` seconds.
             DurableStreamError: A batch was rejected, for example because the stream is closed or deleted.
         """
+        self._session.check_process()
         self._seal_batch()
         end_seq = self._seq
         while self._unacknowledged and self._unacknowledged[0].seq < end_seq:  # A failure empties the queue.
@@ -479,6 +480,7 @@ class Producer:
             await self._changed.wait()
 
     def _check_open(self) -> None:
+        self._session.check_process()
         if self._failure is not None:
             raise self._failure
         if self._closed:
@@ -506,7 +508,7 @@ class Producer:
         """Return whether this event loop may use the client's timer and window. If not, fail the producer."""
         try:
             self._session.check_usable()
-        except ClientClosedError as error:
+        except DurableStreamError as error:
             self._fail(error)
             return False
         return True

@@ -43,13 +43,17 @@ class Stream:
     """A lightweight handle to the stream at one path. Created by ``Client.stream``."""
 
     def __init__(self, session: Session, path: str, content_type: str | None = None) -> None:
-        self._session = session
+        self._original_session = session
         self.path: str = path
         """The stream's path."""
         self.content_type: str | None = content_type
         """The stream's content type, or None if it has not been specified or fetched yet."""
         self._lease: StreamLease | None = None
         """The stream lease, if this handle has created the stream with one."""
+
+    @property
+    def _session(self) -> Session:
+        return self._original_session.for_this_process()
 
     def __repr__(self) -> str:
         return f"Stream({self.path!r})"

@@ -21,9 +21,13 @@ class Subscription:
     """
 
     def __init__(self, session: Session, name: str) -> None:
-        self._session = session
+        self._original_session = session
         self.id: str = name
         """The subscription's name."""
+
+    @property
+    def _session(self) -> Session:
+        return self._original_session.for_this_process()
 
     def __repr__(self) -> str:
         return f"Subscription({self.id!r})"

@@ -102,6 +102,10 @@ class Transport(Protocol):
         """The subscription operations."""
         ...
 
+    def prepare(self) -> None:
+        """Prepare for the first request. Raise DurableStreamError if the transport cannot work in this process."""
+        ...
+
     def shard_of(self, path: str) -> int:
         """Return the shard that stores the stream at ``path``, or 0 if the transport knows of only one."""
         ...

@@ -3,31 +3,45 @@
 import asyncio
 import os
 from collections import defaultdict
+from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakValueDictionary
 
+from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.transport.base import Transport
 from durable_streams_client.transport.flush_timer import FlushTimer
 from durable_streams_client.transport.send_window import SendWindow
 
-ONE_CLIENT_PER_LOOP = (
-    "create one client per process and event loop: in a lifespan hook or post_fork with gunicorn --preload, "
-    "or in the child with multiprocessing"
-)
-
 
 class Session:
-    """A transport and a default timeout, bound to one process and to the first event loop that uses them."""
+    """A transport and a default timeout, bound to one process and to the first event loop that uses them.
 
-    def __init__(self, transport: Transport, default_timeout_s: float) -> None:
-        self._transport = transport
+    Clients and handles call ``for_this_process``, and so work in a forked child. Objects with state of their own keep
+    their session, and so fail there. If two processes shared a producer's ID, the cluster would discard the batches of
+    one as duplicates.
+    """
+
+    def __init__(self, create_transport: Callable[[], Transport], default_timeout_s: float) -> None:
+        self._create_transport = create_transport
+        self._transport = create_transport()
         self._default_timeout_s = default_timeout_s
         self._pid = os.getpid()
+        self._per_process = ProcessLocal(self, Session._create_replacement)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
         self._send_windows: defaultdict[int, SendWindow] = defaultdict(SendWindow)
         self._flush_timers: WeakValueDictionary[float, FlushTimer] = WeakValueDictionary()
+
+    def for_this_process(self) -> "Session":
+        """Return this session, or the one that replaces it in a forked child."""
+        return self._per_process.get()
+
+    def _create_replacement(self) -> "Session":
+        replacement = Session(self._create_transport, self._default_timeout_s)
+        replacement._per_process = self._per_process
+        replacement._closed = self._closed
+        return replacement
 
     @property
     def transport(self) -> Transport:
@@ -43,13 +57,18 @@ class Session:
         """Raise ClientClosedError if the session is closed, or belongs to another process or event loop."""
         if self._closed:
             raise ClientClosedError("this client was closed")
-        if self._pid != os.getpid():
-            raise ClientClosedError(f"this client was created in another process; {ONE_CLIENT_PER_LOOP}")
+        self.check_process()
         loop = asyncio.get_running_loop()
         if self._loop is None:
+            self._transport.prepare()
             self._loop = loop
         elif self._loop is not loop:
-            raise ClientClosedError(f"this client was used on another event loop; {ONE_CLIENT_PER_LOOP}")
+            raise ClientClosedError("this client was used on another event loop; create one client per event loop")
+
+    def check_process(self) -> None:
+        """Raise ClientClosedError if the session belongs to another process."""
+        if self._pid != os.getpid():
+            raise ClientClosedError(INHERITED_OBJECT)
 
     def send_window(self, path: str) -> SendWindow:
         """Return the window that this client's producers share on the shard of ``path``."""

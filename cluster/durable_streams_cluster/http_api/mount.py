@@ -7,6 +7,7 @@ Each request runs in its own task, because the node must be able to cancel it. T
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -29,6 +30,10 @@ App = Callable[[Scope, Receive, Send], Awaitable[None]]
 MAX_SEND_BYTES = MIB
 """A larger body is sent in parts, so that the write timeout measures progress instead of the whole transfer."""
 NOT_STARTED = "the embedded node is not running; nothing was stored"
+FORKED = (
+    "the embedded node runs in the process from which this one was forked; nothing was stored. "
+    "Next step: connect to the node's HTTP URL"
+)
 OUTCOME_UNKNOWN = (
     "the node stopped or failed before the outcome was known; the write may or may not have been committed"
 )
@@ -41,6 +46,7 @@ class _Target(NamedTuple):
     budget: ResponseBudget
     metrics: Metrics
     loop: asyncio.AbstractEventLoop
+    pid: int
 
 
 class MountedApp:
@@ -57,7 +63,7 @@ class MountedApp:
 
     def start(self, app: App, budget: ResponseBudget, metrics: Metrics) -> None:
         """Forward the requests that arrive on the current event loop to ``app``."""
-        self._target = _Target(app, budget, metrics, asyncio.get_running_loop())
+        self._target = _Target(app, budget, metrics, asyncio.get_running_loop(), os.getpid())
         self._request_ended = asyncio.Event()
 
     def reject(self, error: ClusterError) -> None:
@@ -103,7 +109,9 @@ class MountedApp:
     async def serve_from_any_loop(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request on the node's event loop, which also runs ``receive`` and ``send``."""
         target = self._target
-        if isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
+        if isinstance(target, _Target) and target.pid != os.getpid():
+            await respond(scope, send, responses.from_error(Unavailable(FORKED)))
+        elif isinstance(target, _Target) and asyncio.get_running_loop() is not target.loop:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self(scope, receive, send), target.loop))
         else:
             await self(scope, receive, send)

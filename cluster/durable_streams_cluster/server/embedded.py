@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from durable_streams_client import Client, sync
+from durable_streams_client.transport.grpc.process import prepare_grpc
 from durable_streams_client.types import AsgiApp, Token
 from durable_streams_cluster.common.clock import SystemClock
 from durable_streams_cluster.common.errors import ConfigError, DataDirLocked, Unavailable
@@ -275,6 +276,7 @@ class _Run:
     async def start(self, *, grpc: bool) -> None:
         """Serve HTTP requests and, if ``grpc`` is true, gRPC calls."""
         if grpc:
+            prepare_grpc()
             await self._grpc.start()
             self.target = str(Address(self._config.listen.grpc.host, self._grpc.port))
         services = self._services = NodeServices(

@@ -18,7 +18,7 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from durable_streams_client import sync
-from durable_streams_client._loop_thread import next_or_none
+from durable_streams_client._loop_thread import LoopThread, next_or_none
 from durable_streams_client.errors import StreamNotFoundError
 from durable_streams_client.integrations._writes import check_ttl
 from durable_streams_client.integrations.langgraph.threads import Anchor, StoredCheckpoint, Thread, ThreadStore, Write
@@ -67,8 +67,12 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
             )
         check_ttl(ttl_s)
         super().__init__(serde=serde)
-        self._loop = client.loop
+        self._client = client
         self._threads = ThreadStore(client.inner, prefix, ttl_s)
+
+    @property
+    def _loop(self) -> LoopThread:
+        return self._client.loop  # A forked child has its own.
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that ``config`` names, or else the latest one of its namespace."""

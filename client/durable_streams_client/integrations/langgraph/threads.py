@@ -13,6 +13,7 @@ newer than the lookup in which their run found no thread. A store that has no re
 import asyncio
 import contextlib
 import hashlib
+import os
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
@@ -215,7 +216,8 @@ class ThreadStore:
         self._client = client
         self._prefix = normalize_prefix(prefix)
         self._ttl_s = ttl_s
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._locks: WeakValueDictionary[tuple[int, str], asyncio.Lock] = WeakValueDictionary()
+        """The locks by process and thread ID. A lock that is held during a fork is never released in the child."""
         self._observations: OrderedDict[str, _Observations] = OrderedDict()
         """The observations by stream path, least recently used first."""
         self._forgotten_id = ""
@@ -252,7 +254,7 @@ class ThreadStore:
         Raises:
             StreamNotFoundError: The anchor belongs to a thread that was deleted or has expired.
         """
-        async with self._locks.setdefault(thread_id, asyncio.Lock()):
+        async with self._locks.setdefault((os.getpid(), thread_id), asyncio.Lock()):
             entries = StreamMap(self._client, self._to_path(thread_id))
             thread = Thread(thread_id, entries)
             exists = await entries.refresh()

@@ -19,6 +19,7 @@ from durable_streams_client.transport.grpc import codec
 from durable_streams_client.transport.grpc.codec import decode_status
 from durable_streams_client.transport.grpc.discovery import NodeDiscovery
 from durable_streams_client.transport.grpc.follower import Follower
+from durable_streams_client.transport.grpc.process import find_grpc_obstacle, prepare_grpc
 from durable_streams_client.transport.grpc.routing import MetadataProvider, Routes, RoutingTable
 from durable_streams_client.transport.grpc.subscriptions import GrpcSubscriptions
 from durable_streams_client.transport.grpc.writer import Writer, WriterPool
@@ -119,6 +120,15 @@ class GrpcTransport:
         self._discovery = NodeDiscovery(targets, self._table, self._stub, self._metadata, RANDOM.random)
         self._closed = asyncio.Event()
         self.subscriptions = GrpcSubscriptions(self._channel, self._invoke)
+
+    def prepare(self) -> None:
+        """Raise DurableStreamError if gRPC cannot work in this process."""
+        if obstacle := find_grpc_obstacle():
+            raise errors.DurableStreamError(
+                f"{obstacle}. Next step: replace the gRPC address {self._seeds[0]} with the HTTP URL of a node or a "
+                "gateway, such as http://HOST:4437, and install durable-streams-cluster[http]"
+            )
+        prepare_grpc()
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         deployment = self.pin.deployment

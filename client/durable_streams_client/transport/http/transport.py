@@ -4,10 +4,12 @@ import asyncio
 import contextlib
 import json
 import ssl
-from collections.abc import AsyncGenerator, Awaitable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
+from importlib import import_module
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
 import httpx
@@ -23,7 +25,7 @@ from durable_streams_client.transport.http import bodies, codec, sse
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
 from durable_streams_client.transport.http.prefix import PrefixRead, read_changes
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
-from durable_streams_client.transport.retry_loop import retry_request
+from durable_streams_client.transport.retry_loop import RANDOM, retry_request
 from durable_streams_client.transport.tls import Tls
 from durable_streams_client.types import (
     UNBOUNDED,
@@ -51,7 +53,15 @@ MAX_CONNECTIONS = 200
 PROBE_SEQ = 2**53 - 1
 """A producer sequence number that no stream expects. The rejection reports the one that it does expect."""
 
+LAZY_IMPORTS = ("anyio._backends._asyncio", "concurrent.futures.thread", "sniffio")
+"""The modules that httpx and asyncio import during the first request."""
+
 T = TypeVar("T")
+
+# Import them now. If one thread forks while another is importing a module, the child waits forever for its lock.
+for _module in LAZY_IMPORTS:
+    with contextlib.suppress(ImportError):
+        import_module(_module)
 
 
 @cache
@@ -94,7 +104,7 @@ class HttpTransport:
 
     def __init__(
         self,
-        url: str,
+        url: str | Sequence[str],
         token: Token | None = None,
         headers: codec.RequestHeaders | None = None,
         tls: Tls | None = None,
@@ -107,7 +117,8 @@ class HttpTransport:
         """Configure the transport. Connections are opened on first use.
 
         Args:
-            url: The base URL of streams. Without a path, ``/v1/stream`` is assumed.
+            url: The base URL of streams. Without a path, ``/v1/stream`` is assumed. With the URLs of several
+                servers, requests go to one of them until it fails, and then to the next.
             token: A bearer token, or a function that provides one.
             headers: Extra headers for every request, or a function that provides them.
             tls: The CA and client certificate, or None for the system's CAs.
@@ -118,9 +129,13 @@ class HttpTransport:
                 reads, because a redirect can turn a write into a GET.
 
         Raises:
-            ValueError: The URL is invalid, or a header is malformed or reserved.
+            ValueError: A URL is invalid, the URLs differ in their paths, or a header is malformed or reserved.
         """
-        self._base = codec.resolve_base_url(url)
+        self._bases = list(dict.fromkeys(map(codec.resolve_base_url, [url] if isinstance(url, str) else url)))
+        if len({urlsplit(base).path for base in self._bases}) > 1:
+            raise ValueError("all target URLs must have the same path")
+        self._base = RANDOM.choice(self._bases)
+        """The base URL for new requests."""
         self._unescaped = unescaped
         self._build_headers = partial(codec.common_headers, token, headers or {})
         self._static_headers = None if callable(token) or callable(headers) else self._build_headers()
@@ -152,6 +167,9 @@ class HttpTransport:
         self._last_failure = ""
         """The cause of the last failure other than a timeout, until the server first responds."""
         self.subscriptions = HttpSubscriptions(self._request)
+
+    def prepare(self) -> None:
+        """Do nothing, because HTTP works in every process."""
 
     # ---------------------------------------------------------------------------------------------------------- writes
 
@@ -326,14 +344,15 @@ class HttpTransport:
         await self._run_watch(read_changes(prefix, on_change, self._read_multiplexed))
 
     async def _run_watch(self, watch: Coroutine[Any, Any, None]) -> None:
-        try:
-            await self._start_request(watch)
-        except asyncio.CancelledError:
-            if not self._closed:
-                raise
-            raise errors.ClientClosedError("this client was closed") from None
-        except httpx.RequestError as error:
-            raise errors.UnavailableError(f"no response from {self._base}: {self._describe(error)}") from None
+        with self._fail_over_on_error():
+            try:
+                await self._start_request(watch)
+            except asyncio.CancelledError:
+                if not self._closed:
+                    raise
+                raise errors.ClientClosedError("this client was closed") from None
+            except httpx.RequestError as error:
+                raise errors.UnavailableError(f"no response from {self._base}: {self._describe(error)}") from None
 
     async def _read_multiplexed(self, body: bytes) -> AsyncGenerator[sse.Event, None]:
         headers = [*self._common_headers(), (b"content-type", b"application/json")]
@@ -383,11 +402,36 @@ class HttpTransport:
         deadline_s: float,
         client: httpx.AsyncClient | None = None,
     ) -> codec.Response:
+        with self._fail_over_on_error():
+            return await self._send(method, path, headers, body, params, deadline_s, client)
+
+    @contextlib.contextmanager
+    def _fail_over_on_error(self) -> Iterator[None]:
+        """Send later requests to the next server if the current one fails in the block."""
+        base = self._base
+        try:
+            yield
+        except (errors.UnavailableError, errors.OutcomeUnknownError):
+            if self._base == base:  # Otherwise a concurrent request has already failed over.
+                self._base = self._bases[(self._bases.index(base) + 1) % len(self._bases)]
+            raise
+
+    async def _send(
+        self,
+        method: str,
+        path: str,
+        headers: codec.Headers,
+        body: bytes,
+        params: Mapping[str, str] | None,
+        deadline_s: float,
+        client: httpx.AsyncClient | None,
+    ) -> codec.Response:
         self._check_open()
+        base = self._base
         common = self._common_headers()
         if any(name == b"authorization" for name, _ in headers):  # A worker's lease token replaces the client's token.
             common = [header for header in common if header[0] != b"authorization"]
-        url = f"{self._base}/{codec.quote_path(path, self._unescaped)}" if path else self._base
+        url = f"{base}/{codec.quote_path(path, self._unescaped)}" if path else base
         remaining_s = max(min(ATTEMPT_TIMEOUT_S, deadline_s - loop_time()), 0.001)
         client = client or self._client
         request = client.build_request(
@@ -410,10 +454,10 @@ class HttpTransport:
             raise errors.ClientClosedError("this client was closed") from None
         except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
             raise errors.UnavailableError(
-                with_advice(f"cannot connect to {self._name_peer(request, error)}: {self._describe(error)}")
+                with_advice(f"cannot connect to {self._name_peer(base, request, error)}: {self._describe(error)}")
             ) from None
         except httpx.RequestError as error:  # Includes a response that cannot be decompressed.
-            message = f"no response from {self._name_peer(request, error)}: {self._describe(error)}"
+            message = f"no response from {self._name_peer(base, request, error)}: {self._describe(error)}"
             if method not in WRITE_METHODS:
                 raise errors.UnavailableError(with_advice(message)) from None
             message += "; the request may or may not have taken effect"
@@ -453,11 +497,11 @@ class HttpTransport:
                 "Stream-Deployment",
             )
 
-    def _name_peer(self, request: httpx.Request, error: httpx.RequestError) -> str:
+    def _name_peer(self, base: str, request: httpx.Request, error: httpx.RequestError) -> str:
         """Return the URL of the server that a request failed to reach."""
         if not self._client.follow_redirects or error.request.url == request.url:
-            return self._base
-        return f"{error.request.url.copy_with(query=None)} (redirected from {self._base})"
+            return base
+        return f"{error.request.url.copy_with(query=None)} (redirected from {base})"
 
     def _describe(self, error: httpx.RequestError) -> str:
         """Return the cause of a failed attempt."""
