@@ -1,0 +1,1 @@
+"""The SDK under forking servers, gevent and eventlet."""

@@ -1,0 +1,75 @@
+"""Launchers that run an application under each common process model of gunicorn and Celery.
+
+The application is a module in ``folder``, which is the working directory and also receives the logs. The packages are
+in the ``nightly`` dependency group.
+"""
+
+import contextlib
+import socket
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from tests.support.server_process import LOOPBACK, Process, clean_environment, free_ports, wait_until
+
+GUNICORN_MODELS = {
+    "sync": ["--worker-class=sync"],
+    "sync-preload": ["--worker-class=sync", "--preload"],
+    "threads": ["--worker-class=gthread", "--threads=8"],
+    "threads-preload": ["--worker-class=gthread", "--threads=8", "--preload"],
+    "gevent": ["--worker-class=gevent"],
+    "gevent-preload": ["--worker-class=gevent", "--preload"],
+}
+"""The arguments of gunicorn, by the name of the model.
+
+With ``gevent-preload``, an application that uses Django's database must monkey-patch before it imports Django.
+"""
+CELERY_POOLS = ("prefork", "threads", "gevent")
+
+
+@contextlib.contextmanager
+def running_gunicorn(app: str, model: str, folder: Path, environment: Mapping[str, str]) -> Iterator[str]:
+    """Serve a WSGI application, such as ``app:application``, with two workers. Yield its URL.
+
+    The workers may still be starting. Requests wait for them in the listen queue.
+    """
+    (port,) = free_ports(1)
+    arguments = ["gunicorn", f"--bind={LOOPBACK}:{port}", "--workers=2", "--no-control-socket"]
+    arguments += [*GUNICORN_MODELS[model], app]
+    with _running(arguments, folder, environment, f"gunicorn-{port}") as process:
+        wait_until(lambda: _is_listening(port), lambda: f"gunicorn did not start:\n{process.stderr}")
+        yield f"http://{LOOPBACK}:{port}"
+
+
+@contextlib.contextmanager
+def running_celery(
+    app: str, pool: str, folder: Path, environment: Mapping[str, str], name: str = "celery"
+) -> Iterator[Process]:
+    """Run a Celery worker with a concurrency of two. Several workers in one folder need different names."""
+    arguments = ["celery", f"--app={app}", "worker", f"--pool={pool}", "--concurrency=2", f"--hostname={name}"]
+    arguments += ["--loglevel=info", "--without-mingle", "--without-gossip", "--without-heartbeat"]
+    with _running(arguments, folder, environment, name) as process:
+        wait_until(lambda: " ready." in process.stderr, lambda: f"Celery did not start:\n{process.stderr}")
+        yield process
+
+
+def create_broker(folder: Path) -> dict[str, str]:
+    """Create a file-based Celery broker for the processes in ``folder``, and return the variables that select it."""
+    (folder / "data_in").mkdir()
+    (folder / "data_out").symlink_to("data_in")  # Kombu writes to one of these directories and reads from the other.
+    return {"CELERY_BROKER_URL": "filesystem://"}
+
+
+@contextlib.contextmanager
+def _running(arguments: Sequence[str], folder: Path, environment: Mapping[str, str], name: str) -> Iterator[Process]:
+    command = [sys.executable, "-m", *arguments]
+    process = Process(command, {**clean_environment(), **environment}, folder, folder / f"{name}.log")
+    try:
+        yield process
+    finally:
+        process.terminate()
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((LOOPBACK, port)) == 0
