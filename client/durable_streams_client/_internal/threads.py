@@ -116,7 +116,8 @@ def _stop_hub(library: str) -> None:
         import_module("gevent").get_hub().destroy(destroy_loop=False)
     else:
         hub = import_module("eventlet.hubs").get_hub()
-        hub.abort(wait=True)
+        if hub.running:  # Otherwise this call would start it.
+            hub.abort(wait=True)
         with contextlib.suppress(AttributeError):  # Only the epoll hub has this.
             hub.poll.close()
 

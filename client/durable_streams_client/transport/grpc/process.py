@@ -1,5 +1,6 @@
 """The check that gRPC can work in this process. Where it cannot, it would hang or crash instead of failing."""
 
+import gc
 import os
 
 import grpc
@@ -18,6 +19,8 @@ def prepare_grpc() -> None:
     if _owner_pid is None:
         _owner_pid = os.getpid()
         _disable_fork_handlers()
+        # Closed channels may still be garbage. Collecting them would shut down gRPC in the child, and crash it.
+        os.register_at_fork(after_in_child=gc.freeze)
 
 
 def _disable_fork_handlers() -> None:
