@@ -9,7 +9,7 @@ The modules and packages are layers, listed here from lowest to highest. Each im
 enforces this.
 
 - ``errors``, ``types``: exceptions and values.
-- ``_internal``: helpers for encoding, retries, forks and threads.
+- ``_internal``, ``_processes``, ``_threads``: helpers for encoding, retries, forks and threads.
 - ``paths``, ``tokens``: the paths of tenants, and token minting.
 - ``transport``: gRPC, HTTP, and the ``Session`` that a client shares with its handles.
 - ``streams``: stream handles, producers, writer leases, job attempts and consumers.

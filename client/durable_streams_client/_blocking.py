@@ -11,8 +11,8 @@ from concurrent.futures import Future
 from typing import Any, Generic, Self, TypeVar
 
 from durable_streams_client import client
-from durable_streams_client._internal.threads import ThreadFuture
 from durable_streams_client._loop_thread import LoopThread, next_or_none
+from durable_streams_client._threads import ThreadFuture
 from durable_streams_client.errors import ClientClosedError
 from durable_streams_client.streams import attempt, consumer, producer, stream
 from durable_streams_client.subscriptions import attempts, claim, subscription, worker

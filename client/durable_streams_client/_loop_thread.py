@@ -11,8 +11,8 @@ from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
 
-from durable_streams_client._internal.processes import INHERITED_OBJECT, ProcessLocal, find_greenlet_library
-from durable_streams_client._internal.threads import ThreadFuture, call_in_thread, create_native_lock, start_thread
+from durable_streams_client._processes import INHERITED_OBJECT, ProcessLocal, find_greenlet_library
+from durable_streams_client._threads import ThreadFuture, call_in_thread, create_native_lock, start_thread
 from durable_streams_client.errors import ClientClosedError
 
 T = TypeVar("T")

@@ -137,7 +137,7 @@ def test_close_unblocks_other_threads() -> None:
 
     thread = threading.Thread(target=call_head)
     thread.start()
-    while client.loop._running is None or not asyncio.all_tasks(client.loop._running[0]):
+    while client.loop._loop is None or not asyncio.all_tasks(client.loop._loop):
         pass
     client.close()
     thread.join(20)

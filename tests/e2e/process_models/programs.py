@@ -176,8 +176,11 @@ def monkey_patch(library: str) -> None:
 def greenlets(library: str, moment: str) -> None:
     if moment == "after-use":
         shared_stream().head()
+    elif moment == "after-construction":
+        shared_stream()
     monkey_patch(library)
     stream = shared_stream()
+    stream.head()  # Nothing else has started the library's hub yet.
 
     def write(number: int) -> None:
         with stream.producer() as producer:

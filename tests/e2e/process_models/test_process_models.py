@@ -84,6 +84,7 @@ def test_celery(pool: str, stream: sync.Stream, environment: dict[str, str], tmp
         ("grpc_used_in_parent open", 3),
         ("grpc_used_in_parent closed", 3),
         ("greenlets gevent before-import", 31),
+        ("greenlets gevent after-construction", 31),
         ("greenlets gevent after-use", 31),
         ("greenlets eventlet before-import", 31),
     ],

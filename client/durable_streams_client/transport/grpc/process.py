@@ -5,7 +5,7 @@ import os
 
 import grpc
 
-from durable_streams_client._internal.processes import find_greenlet_library
+from durable_streams_client._processes import find_greenlet_library
 
 FORK_SUPPORT_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 

@@ -140,8 +140,9 @@ class HttpTransport:
         self._build_headers = partial(codec.common_headers, token, headers or {})
         self._static_headers = None if callable(token) or callable(headers) else self._build_headers()
         """The common headers, or None if a function provides them for each request."""
+        self._ssl_context: ssl.SSLContext | None = None
         if client is None:
-            ssl_context = tls.for_http() if tls is not None else _default_ssl_context()
+            ssl_context = self._ssl_context = tls.for_http() if tls is not None else _default_ssl_context()
             self._client = _create_client(ssl_context, MAX_CONNECTIONS)
             lease_client = _create_client(ssl_context, MAX_CONNECTIONS)
             live_client = _create_client(ssl_context, None)
@@ -478,6 +479,10 @@ class HttpTransport:
 
     def _start_request(self, request: Awaitable[T]) -> "asyncio.Future[T]":
         """Run a request in a task that ``aclose`` cancels."""
+        if self._ssl_context is not None and type(self._ssl_context) in ssl.SSLContext.__bases__:
+            # gevent has replaced the class since the context was created. For a context of any other class, anyio
+            # starts the handshake in a worker thread, which would be a greenlet that blocks this event loop.
+            self._ssl_context.__class__ = ssl.SSLContext
         task = asyncio.ensure_future(request)
         self._requests.add(task)
         task.add_done_callback(self._requests.discard)

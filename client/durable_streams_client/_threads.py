@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from importlib import import_module
 from typing import Any, TypeVar
 
-from durable_streams_client._internal.processes import INHERITED_OBJECT, find_greenlet_library
+from durable_streams_client._processes import INHERITED_OBJECT, find_greenlet_library
 from durable_streams_client.errors import ClientClosedError
 
 T = TypeVar("T")
@@ -102,6 +102,8 @@ def start_thread(function: Callable[[], None]) -> Callable[[], None]:
             ended.set_result(None)
 
     if library == "gevent":
+        # The first hub imports modules. Two threads that create theirs at once can deadlock on the import lock.
+        import_module("gevent").get_hub()
         start_new_thread = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
     else:
         start_new_thread = sys.modules["eventlet.patcher"].original("_thread").start_new_thread
