@@ -1147,7 +1147,7 @@ class Attempt(_blocking.Attempt):
     def __exit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self.loop.run(self.inner.__aexit__(exc_type, exc, traceback))
+        self.loop.run_cleanup(self.inner.__aexit__(exc_type, exc, traceback))
 
 
 class Subscription(_blocking.Subscription):
