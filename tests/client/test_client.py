@@ -413,4 +413,4 @@ def test_rejects_invalid_target_or_token() -> None:
         with pytest.raises(ValueError, match="invalid token"):
             Client("a:1", token=token)
     with pytest.raises(ValueError, match="a URL cannot be combined with gRPC addresses"):
-        Client(["http://a", "http://b"])
+        Client(["http://a", "b:4438"])

@@ -63,7 +63,9 @@ class Session:
             self._transport.prepare()
             self._loop = loop
         elif self._loop is not loop:
-            raise ClientClosedError("this client was used on another event loop; create one client per event loop")
+            raise ClientClosedError(
+                "this client was used on another event loop; create one client per loop, such as in a lifespan hook"
+            )
 
     def check_process(self) -> None:
         """Raise ClientClosedError if the session belongs to another process."""
