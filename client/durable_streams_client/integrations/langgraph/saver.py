@@ -1,6 +1,8 @@
 """The checkpointer: LangGraph's interface, and the serialization of its values."""
 
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from langchain_core.runnables import RunnableConfig
@@ -24,6 +26,20 @@ from durable_streams_client.integrations._writes import check_ttl
 from durable_streams_client.integrations.langgraph.threads import Anchor, StoredCheckpoint, Thread, ThreadStore, Write
 
 T = TypeVar("T")
+
+
+@dataclass
+class _Run:
+    """One run's use of a thread."""
+
+    store: ThreadStore
+    thread_id: str
+    witness: Anchor | None = None
+    """The last checkpoint that the run has loaded or saved."""
+
+
+_current_run: ContextVar[_Run | None] = ContextVar("durable_streams_langgraph_run", default=None)
+"""LangGraph looks up the thread when a run starts, and then copies that context to the run's nodes and writes."""
 
 
 class DurableStreamsSaver(BaseCheckpointSaver[int]):
@@ -76,11 +92,15 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that ``config`` names, or else the latest one of its namespace."""
-        return self._loop.run(self._get_tuple(config))
+        found = self._loop.run(self._get_tuple(config))
+        self._start_run(config, found)
+        return found
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Run ``get_tuple`` without blocking."""
-        return await self._run(self._get_tuple(config))
+        found = await self._run(self._get_tuple(config))
+        self._start_run(config, found)
+        return found
 
     def list(
         self,
@@ -188,6 +208,20 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
     async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return await self._loop.run_async(coroutine)
 
+    def _start_run(self, config: RunnableConfig, found: CheckpointTuple | None) -> None:
+        """Record a lookup of an outermost graph in the caller's context, because it may be the start of a run."""
+        thread_id, namespace = _locate(config)
+        if not namespace:
+            witness = Anchor(found.checkpoint["id"], namespace, is_stored=True) if found else None
+            _current_run.set(_Run(self._threads, thread_id, witness))
+
+    def _get_run(self, thread_id: str) -> _Run:
+        """Return the caller's run on this thread, or a new one if its context has none."""
+        run = _current_run.get()
+        if run is not None and run.store is self._threads and run.thread_id == thread_id:
+            return run
+        return _Run(self._threads, thread_id)
+
     async def _get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         found = await self._find(config)
         return await self._load(*found) if found else None
@@ -255,11 +289,14 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         stored_metadata = dumps(get_checkpoint_metadata(config, metadata))
         delta_channels = [*(metadata.get("counters_since_delta_snapshot") or ())]
         anchor = _find_oldest(metadata.get("parents") or {})
+        run = self._get_run(thread_id)
         if parent_id:
             anchor = Anchor(parent_id, namespace, is_stored=True)
+        elif anchor is None and metadata.get("source") == "loop":
+            anchor = run.witness  # A thread's first run saves on exit. Its subgraphs may have created the thread.
 
         async def put() -> RunnableConfig:
-            async with self._threads.write(thread_id, anchor) as thread:
+            async with self._threads.write(thread_id, anchor, run.witness) as thread:
                 parent = await thread.get(namespace, parent_id) if parent_id else None
                 if parent_id and parent is None and delta_channels and metadata.get("source") == "loop":
                     raise StreamNotFoundError(
@@ -290,6 +327,7 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
                         delta_channels=delta_channels,
                     )
                 )
+            run.witness = Anchor(checkpoint["id"], namespace, is_stored=True)
             return _to_config(thread_id, namespace, checkpoint["id"])
 
         return put()
@@ -305,9 +343,10 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         ]
         checkpoint_id = config["configurable"]["checkpoint_id"]
         anchor = _find_oldest({**(config["configurable"].get("checkpoint_map") or {}), namespace: checkpoint_id})
+        run = self._get_run(thread_id)
 
         async def put_writes() -> None:
-            async with self._threads.write(thread_id, anchor) as thread:
+            async with self._threads.write(thread_id, anchor, run.witness) as thread:
                 await thread.put_writes(namespace, checkpoint_id, task_id, serialized)
 
         return put_writes()

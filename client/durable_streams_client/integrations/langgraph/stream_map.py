@@ -105,6 +105,13 @@ class StreamMap:
         value, _ = await self._find(key)
         return value is not None
 
+    async def mark_held(self, key: bytes) -> None:
+        """Make ``has_held`` true for a key, without changing its value."""
+        while True:
+            value, branches = await self._find(key)
+            if value is not None or await self._try_append(_Node(key, b"", branches)._asdict()):
+                return
+
     async def update(self, key: bytes, change: Callable[[bytes], bytes]) -> None:
         """Atomically replace a key's value with ``change(value)``, which is called again after a conflict."""
         stored: tuple[bytes, Blob] | None = None

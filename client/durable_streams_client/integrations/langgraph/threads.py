@@ -8,6 +8,10 @@ A run must not restore a deleted thread, so every write names its *anchor*: the 
 Only a write without an anchor can always create a thread. LangGraph also saves pending writes and subgraphs before the
 first checkpoint of a new thread. Checkpoint IDs sort by time, so the store recognizes those writes by an anchor that is
 newer than the lookup in which their run found no thread. A store that has no record of that lookup rejects them.
+
+An older run can have new anchors too: with ``durability="exit"``, LangGraph does not save them, and a subgraph may load
+the checkpoint of a newer run. A write therefore also names a *witness*: a checkpoint that its run has loaded or saved,
+and that the thread must have held.
 """
 
 import asyncio
@@ -126,12 +130,12 @@ class Thread:
 
     async def get(self, namespace: str, checkpoint_id: str) -> StoredCheckpoint | None:
         """Return a checkpoint without reading its pending writes."""
-        item = await anext(self._scan(_key_prefix(namespace, checkpoint_id) + _CHECKPOINT_SUFFIX), None)
+        item = await anext(self._scan(_checkpoint_key(namespace, checkpoint_id)), None)
         return item[0] if item else None
 
     async def has_held(self, anchor: Anchor) -> bool:
         """Return whether the anchor was stored in this thread, even if it has been pruned since."""
-        return await self._entries.has_held(_key_prefix(anchor.namespace, anchor.checkpoint_id) + _CHECKPOINT_SUFFIX)
+        return await self._entries.has_held(_checkpoint_key(anchor.namespace, anchor.checkpoint_id))
 
     async def starts_after(self, anchor: Anchor) -> bool:
         """Return whether the anchor's namespace has checkpoints, and none of them is older than the anchor."""
@@ -187,6 +191,8 @@ class Thread:
                     if blob[0] not in copies:
                         copies[blob[0]] = await self.store_value(await source.load_value(stored, channel))
                     values[channel] = copies[blob[0]]
+            if stored.parent_id:  # The parent may have been pruned, but it remains the anchor of new siblings.
+                await self._entries.mark_held(_checkpoint_key(stored.namespace, stored.parent_id))
             for task_id in {write.task_id for write in writes}:
                 await self.put_writes(stored.namespace, stored.id, task_id, [w for w in writes if w.task_id == task_id])
             await self.put(replace(stored, values=values))
@@ -248,7 +254,7 @@ class ThreadStore:
         return thread
 
     @contextlib.asynccontextmanager
-    async def write(self, thread_id: str, anchor: Anchor | None) -> AsyncIterator[Thread]:
+    async def write(self, thread_id: str, anchor: Anchor | None, witness: Anchor | None = None) -> AsyncIterator[Thread]:
         """Open or create a thread. Writers in this process take turns, because their appends would conflict.
 
         Raises:
@@ -260,7 +266,7 @@ class ThreadStore:
             exists = await entries.refresh()
             observed = self._get_observations(thread_id)
             observed.last_used_id = _now_id()
-            if anchor is not None and not await _accepts(thread if exists else None, observed, anchor):
+            if anchor is not None and not await _accepts(thread if exists else None, observed, anchor, witness):
                 # The run may have started another step already. This rejects the writes of that step too.
                 observed.missing_since_id = _now_id()
                 raise StreamNotFoundError(
@@ -302,8 +308,10 @@ class ThreadStore:
         return self._prefix + to_segment(thread_id)
 
 
-async def _accepts(thread: Thread | None, observed: _Observations, anchor: Anchor) -> bool:
+async def _accepts(thread: Thread | None, observed: _Observations, anchor: Anchor, witness: Anchor | None) -> bool:
     """Return whether a write belongs to the thread that exists now, or to a new one."""
+    if witness is not None and (thread is None or not await thread.has_held(witness)):
+        return False
     if thread is not None and await thread.has_held(anchor):
         return True
     if anchor.is_stored or anchor.checkpoint_id < observed.missing_since_id:
@@ -321,6 +329,10 @@ def _now_id() -> str:
 def _key_prefix(namespace: str, checkpoint_id: str) -> bytes:
     # The escape and the terminator preserve the order of IDs, and keep one ID from being a prefix of another.
     return _hash(namespace) + _encode(checkpoint_id).replace(b"\0", b"\0\xff") + b"\0\0"
+
+
+def _checkpoint_key(namespace: str, checkpoint_id: str) -> bytes:
+    return _key_prefix(namespace, checkpoint_id) + _CHECKPOINT_SUFFIX
 
 
 def _hash(text: str) -> bytes:

@@ -1,5 +1,7 @@
 """A deleted thread stays deleted, and a new run can reuse its ID."""
 
+import asyncio
+import contextvars
 import operator
 from collections.abc import Callable
 from typing import Annotated, Any, TypedDict
@@ -144,3 +146,54 @@ def test_subgraph_with_its_own_thread_creates_it(client: sync.Client) -> None:
         graph.invoke({"log": []}, config())
         assert list(read_streams(client)) == ["langgraph/child", "langgraph/t"]
         saver.delete_thread("child")
+
+
+def test_copy_of_pruned_thread_accepts_sibling_of_its_oldest_checkpoint(client: sync.Client) -> None:
+    saver = DurableStreamsSaver(client)
+    put(saver, put(saver, config()))
+    saver.prune(["t"])
+    saver.copy_thread("t", "copy")
+    put(saver, saver.get_tuple(config("copy")).parent_config)  # This is what as_node="__copy__" does.
+    assert len(list(saver.list(config("copy")))) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("is_first_run", [False, True])
+@pytest.mark.parametrize("meanwhile", ["nothing", "lookup", "new run"])
+def test_run_that_saves_on_exit_restores_nothing(
+    client: sync.Client, meanwhile: str, *, is_first_run: bool, is_async: bool
+) -> None:
+    from langgraph.graph import START, StateGraph
+
+    saver = DurableStreamsSaver(client)
+
+    def act_as_another_request() -> None:
+        client.delete_prefix("langgraph/")
+        if meanwhile == "lookup":
+            graph.get_state(config())
+        elif meanwhile == "new run":
+            graph.invoke({"log": ["new"]}, config())
+
+    def delete(state: State) -> None:
+        if SECRET in state["log"]:
+            contextvars.Context().run(act_as_another_request)
+
+    child = StateGraph(State).add_node("work", lambda _: None).add_edge(START, "work").compile(checkpointer=True)
+    nodes = [("before", child), ("delete", delete), ("after", child)]
+    graph = StateGraph(State).add_sequence(nodes).add_edge(START, "before").compile(checkpointer=saver)
+
+    def run(text: str) -> None:
+        if is_async:
+            asyncio.run(graph.ainvoke({"log": [text]}, config(), durability="exit"))
+        else:
+            graph.invoke({"log": [text]}, config(), durability="exit")
+
+    if not is_first_run:
+        run("earlier")
+    with pytest.raises(StreamNotFoundError):
+        run(SECRET)
+    streams = read_streams(client)
+    assert list(streams) == (["langgraph/t"] if meanwhile == "new run" else [])
+    assert SECRET.encode() not in b"".join(streams.values())
+    run("later")
