@@ -254,7 +254,9 @@ class ThreadStore:
         return thread
 
     @contextlib.asynccontextmanager
-    async def write(self, thread_id: str, anchor: Anchor | None, witness: Anchor | None = None) -> AsyncIterator[Thread]:
+    async def write(
+        self, thread_id: str, anchor: Anchor | None, witness: Anchor | None = None
+    ) -> AsyncIterator[Thread]:
         """Open or create a thread. Writers in this process take turns, because their appends would conflict.
 
         Raises:

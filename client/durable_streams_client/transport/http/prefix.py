@@ -29,6 +29,8 @@ _QUERY = "?data_encoding=base64"
 """Without base64, SSE would change the line breaks of text."""
 
 _Entry = dict[str, Any]
+Send = Callable[[bytes], AsyncGenerator[Event, None]]
+"""A function that sends one request body, and yields the events of the response."""
 
 
 @dataclass(slots=True)
@@ -67,13 +69,8 @@ class PrefixRead:
     emits only the differences from ``known``.
     """
 
-    def __init__(
-        self,
-        known: Mapping[str, types.KnownStream],
-        emit: EmitEvent,
-        send: Callable[[bytes], AsyncGenerator[Event, None]],
-    ) -> None:
-        """Create the attempt. ``emit`` must record each event in ``known``, and ``send`` sends one request body."""
+    def __init__(self, known: Mapping[str, types.KnownStream], emit: EmitEvent, send: Send) -> None:
+        """Create the attempt. ``emit`` must record each event in ``known``."""
         self._known = known
         self._emit = emit
         self._send = send
@@ -188,7 +185,7 @@ class PrefixRead:
             await self._emit(types.StreamFailed(read.path, error))
 
 
-async def read_changes(prefix: str, on_change: OnChange, send: Callable[[bytes], AsyncGenerator[Event, None]]) -> None:
+async def read_changes(prefix: str, on_change: OnChange, send: Send) -> None:
     """Report the changes under a prefix until the response ends. Raises DurableStreamError if the prefix fails."""
     entry = {"id": _PREFIX_ID, "url": quote(prefix), "include": "changes"}
     async with aclosing(send(dump_json({"prefixes": [entry]}))) as events:
@@ -200,6 +197,16 @@ async def read_changes(prefix: str, on_change: OnChange, send: Callable[[bytes],
                     on_change(None)
                 case "error" if not json.loads(event.data)["retrying"]:
                     raise _decode_error(event, "")
+
+
+def starts_outage(event: Event) -> bool:
+    """Return whether an event reports that the server cannot watch a shard of the prefix."""
+    return event.type == "error" and event.id == _PREFIX_ID and json.loads(event.data)["status"] == 503
+
+
+def ends_outage(event: Event) -> bool:
+    """Return whether an event reports that the server has caught up with every shard."""
+    return event.type == "listed"
 
 
 def _decode_error(event: Event, path: str) -> errors.DurableStreamError:

@@ -4,10 +4,11 @@ import asyncio
 import contextlib
 import json
 import ssl
-from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from importlib import import_module
+from itertools import chain, repeat
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
@@ -23,7 +24,7 @@ from durable_streams_client.transport.clock import loop_time
 from durable_streams_client.transport.deployment import DeploymentPin
 from durable_streams_client.transport.http import bodies, codec, sse
 from durable_streams_client.transport.http.codec import WRITE_METHODS, decode_error
-from durable_streams_client.transport.http.prefix import PrefixRead, read_changes
+from durable_streams_client.transport.http.prefix import PrefixRead, Send, ends_outage, read_changes, starts_outage
 from durable_streams_client.transport.http.subscriptions import HttpSubscriptions
 from durable_streams_client.transport.retry_loop import RANDOM, retry_request
 from durable_streams_client.transport.tls import Tls
@@ -49,6 +50,8 @@ from durable_streams_client.types import (
 CONNECT_TIMEOUT_S = 5.0
 ATTEMPT_TIMEOUT_S = 40.0
 """The timeout of one request. It allows for the server to wait for a leader and for a long poll."""
+FAILOVER_TIMEOUT_S = 5.0
+"""With several URLs, how long a server may be silent or unavailable before a repeatable request tries the next."""
 MAX_CONNECTIONS = 200
 PROBE_SEQ = 2**53 - 1
 """A producer sequence number that no stream expects. The rejection reports the one that it does expect."""
@@ -337,25 +340,29 @@ class HttpTransport:
     ) -> None:
         """Send multiplexed reads."""
         self._check_open()
-        await self._run_watch(PrefixRead(known, emit, self._read_multiplexed).run(prefix, offset))
+        await self._run_watch(lambda send: PrefixRead(known, emit, send).run(prefix, offset))
 
     async def watch_changes(self, prefix: str, on_change: OnChange) -> None:
         """Send a multiplexed read."""
         self._check_open()
-        await self._run_watch(read_changes(prefix, on_change, self._read_multiplexed))
+        await self._run_watch(partial(read_changes, prefix, on_change))
 
-    async def _run_watch(self, watch: Coroutine[Any, Any, None]) -> None:
+    async def _run_watch(self, watch: Callable[[Send], Awaitable[None]]) -> None:
+        base = self._base
         with self._fail_over_on_error():
             try:
-                await self._start_request(watch)
+                async with asyncio.timeout(None) as outage_timeout:
+                    await self._start_request(watch(partial(self._read_multiplexed, outage_timeout)))
+            except TimeoutError:
+                raise errors.UnavailableError(f"cannot follow the prefix: {base} cannot reach a shard") from None
             except asyncio.CancelledError:
                 if not self._closed:
                     raise
                 raise errors.ClientClosedError("this client was closed") from None
             except httpx.RequestError as error:
-                raise errors.UnavailableError(f"no response from {self._base}: {self._describe(error)}") from None
+                raise errors.UnavailableError(f"no response from {base}: {self._describe(error)}") from None
 
-    async def _read_multiplexed(self, body: bytes) -> AsyncGenerator[sse.Event, None]:
+    async def _read_multiplexed(self, outage_timeout: asyncio.Timeout, body: bytes) -> AsyncGenerator[sse.Event, None]:
         headers = [*self._common_headers(), (b"content-type", b"application/json")]
         params = {**self._params, "live": "sse"}
         request = self._live_client.build_request(
@@ -367,8 +374,18 @@ class HttpTransport:
                 result = codec.Response(response.status_code, response.headers, await response.aread())
                 raise decode_error(result, "POST", request.url.raw_path.decode(), [])
             async for events in sse.split_events(response.aiter_bytes()):
-                for event in events:
-                    yield sse.parse_event(event)
+                for event in map(sse.parse_event, events):
+                    self._track_outage(event, outage_timeout)
+                    yield event
+
+    def _track_outage(self, event: sse.Event, timeout: asyncio.Timeout) -> None:
+        """Limit the wait for a server that is cut off from the cluster. It keeps its responses open."""
+        if len(self._bases) == 1 or timeout.expired():
+            return
+        if ends_outage(event):
+            timeout.reschedule(None)
+        elif starts_outage(event) and timeout.when() is None:
+            timeout.reschedule(loop_time() + FAILOVER_TIMEOUT_S)
 
     # -------------------------------------------------------------------------------------------------------- requests
 
@@ -389,7 +406,16 @@ class HttpTransport:
             kind = RequestKind.READ
         else:
             kind = RequestKind.DEDUPLICATED_WRITE if is_deduplicated else RequestKind.WRITE
-        attempt = partial(self._attempt, method, path, headers or [], body, params, deadline_s, client)
+        # A frozen server must not use up the whole timeout. Only the first attempt is short, in case all are slow.
+        if kind is not RequestKind.WRITE and len(self._bases) > 1:
+            first_deadline_s = min(deadline_s, loop_time() + FAILOVER_TIMEOUT_S)
+        else:
+            first_deadline_s = deadline_s
+        deadlines_s = chain([first_deadline_s], repeat(deadline_s))
+
+        async def attempt() -> codec.Response:
+            return await self._attempt(method, path, headers or [], body, params, next(deadlines_s), client)
+
         response, maybe_applied = await retry_request(attempt, kind, deadline_s)
         return replace(response, resent=maybe_applied)
 
