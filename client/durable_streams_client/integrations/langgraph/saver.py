@@ -213,6 +213,8 @@ class DurableStreamsSaver(BaseCheckpointSaver[int]):
         thread_id, namespace = _locate(config)
         if not namespace:
             witness = Anchor(found.checkpoint["id"], namespace, is_stored=True) if found else None
+            # If each step of a generator runs in its own copy of a context, later steps see the inherited object.
+            self._get_run(thread_id).witness = witness
             _current_run.set(_Run(self._threads, thread_id, witness))
 
     def _get_run(self, thread_id: str) -> _Run:

@@ -197,3 +197,19 @@ def test_run_that_saves_on_exit_restores_nothing(
     assert list(streams) == (["langgraph/t"] if meanwhile == "new run" else [])
     assert SECRET.encode() not in b"".join(streams.values())
     run("later")
+
+
+def test_new_run_whose_steps_use_separate_contexts_is_accepted(client: sync.Client) -> None:
+    saver = DurableStreamsSaver(client)
+    put(saver, config())
+    saver.get_tuple(config())
+    saver.delete_thread("t")
+
+    def start_run() -> Any:
+        saver.get_tuple(config())
+        return put(saver, config())
+
+    # A web server may fetch each chunk of graph.stream in its own copy of the request's context.
+    first = contextvars.copy_context().run(start_run)
+    contextvars.copy_context().run(put, saver, first)
+    assert len(list(saver.list(config()))) == 2
