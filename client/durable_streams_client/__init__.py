@@ -23,6 +23,7 @@ enforces this.
 from durable_streams_client.client import Client
 from durable_streams_client.errors import (
     AdminError,
+    AttemptFencedError,
     AuthenticationError,
     BadRequestError,
     ClaimedError,
@@ -113,6 +114,7 @@ __all__ = [
     "AdminError",
     "AppendResult",
     "Attempt",
+    "AttemptFencedError",
     "AuthenticationError",
     "BadRequestError",
     "Checkpoint",

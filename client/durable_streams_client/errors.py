@@ -20,6 +20,8 @@
     ├── LeaseExpiredError                             the writer lease has expired
     ├── LeaseNotHeldError                             the writer lease was never acquired, or was released
     ├── TooManyLeasesError                            the stream reached its limit of producer leases
+    ├── JobEndedError                                 the job must stop, and must not be retried
+    │   └── AttemptFencedError                        a later attempt has taken over the job
     ├── SequenceGapError                              an earlier batch is missing
     ├── ForkSourceError                               the fork's source does not exist or was deleted
     ├── RetentionGoneError                            the offset is no longer retained
@@ -208,9 +210,15 @@ class LeaseExpiredError(_OffsetError):
 
 
 class JobEndedError(DurableStreamError):
-    """The stream of a job is closed or does not exist, so the job must stop and must not be retried."""
+    """The worker must stop the job and must not retry it, usually because its stream is closed or does not exist."""
 
     code = "job_ended"
+
+
+class AttemptFencedError(JobEndedError):
+    """A later attempt has taken over the job, which continues there. A retry would fence that attempt in turn."""
+
+    code = "attempt_fenced"
 
 
 class LeaseNotHeldError(DurableStreamError):

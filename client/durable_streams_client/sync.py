@@ -794,9 +794,9 @@ class Stream(_blocking.Stream):
     def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> "Attempt":
         """Create an attempt of the job whose output this JSON stream holds. Use it as a context manager.
 
-        Entering the block waits until any earlier attempt has ended or lost its lease, and then tells readers to
-        discard the earlier output. It never creates the stream. To cancel the job, call ``close`` from any process.
-        An attempt needs the ``read`` and ``append`` scopes.
+        Entering the block fences any earlier attempt at once, and tells readers to discard the earlier output. It
+        never creates the stream. To cancel the job, call ``close`` from any process. An attempt needs the ``read``
+        and ``append`` scopes.
 
         Args:
             lease_s: The time in seconds, from 1 to 3,600, after which a dead or paused attempt is fenced.
@@ -1087,7 +1087,8 @@ class Attempt(_blocking.Attempt):
     """The only writer of a job's stream, for the duration of a ``with`` block. Created by ``Stream.attempt``.
 
     Leaving the block normally completes the job and closes the stream. Entering the block, leaving it and every method
-    raise ``JobEndedError`` if the stream is closed or deleted. After ``LeaseExpiredError``, the job needs a retry.
+    raise ``JobEndedError`` if the stream is closed or deleted, or if a later attempt has started. Do not retry the job
+    after that error, which replaces any other that leaves the block. After ``LeaseExpiredError``, it needs a retry.
 
     Python cannot interrupt a blocking call. Pass the asynchronous form of a long call to ``run`` or ``iterate``, so
     that a cancellation stops it. It runs on the client's background thread, and must not call blocking methods.
@@ -1095,7 +1096,7 @@ class Attempt(_blocking.Attempt):
 
     @property
     def number(self) -> int:
-        """The number of this attempt, counted from 1. It is 0 until the block is entered."""
+        """The number of this attempt, which exceeds all earlier ones. It is 0 until the block is entered."""
         return self.inner.number
 
     def append(self, message: Any) -> None:
@@ -1107,7 +1108,8 @@ class Attempt(_blocking.Attempt):
         Raises:
             TypeError, ValueError: ``message`` has no JSON form.
             JobEndedError: The job was cancelled, or its stream was deleted.
-            LeaseExpiredError, ProducerFencedError: This attempt has lost its lease.
+            AttemptFencedError: A later attempt has taken over. This is a ``JobEndedError``.
+            LeaseExpiredError: This attempt has lost its lease, and no later one has started.
             DurableStreamError: An earlier message could not be stored, as for ``Producer.flush``.
         """
         self.loop.run(self.inner.append(message))

@@ -75,14 +75,22 @@ def test_viewers_get_one_copy_after_killed_and_paused_workers(job: Job) -> None:
     late_zombie = job.start_worker(silent_after=3)
     os.kill(early_zombie.pid, signal.SIGCONT)
     assert early_zombie.wait() == 0
-    assert early_zombie.stdout_lines == ["model cancelled", "ProducerFencedError"]
+    assert early_zombie.stdout_lines == ["model cancelled", "AttemptFencedError"]
 
     os.kill(late_zombie.pid, signal.SIGSTOP)
     assert job.start_worker(silent_after=len(DIGITS)).wait() == 0
     os.kill(late_zombie.pid, signal.SIGCONT)
     assert late_zombie.wait() == 0
-    assert late_zombie.stdout_lines == ["model cancelled", "JobEndedError"]
+    assert late_zombie.stdout_lines in (["model cancelled", "JobEndedError"], ["model cancelled", "AttemptFencedError"])
     job.assert_viewers_show(f"completed 4 {DIGITS}")
+
+
+def test_retry_stops_a_hung_worker(job: Job) -> None:
+    hung = job.start_worker(silent_after=1)
+    retry = job.start_worker(silent_after=2)
+    assert hung.wait() == 0
+    assert hung.stdout_lines == ["model cancelled", "AttemptFencedError"]
+    assert retry.running
 
 
 def test_closing_the_stream_cancels_a_silent_model_call(job: Job) -> None:

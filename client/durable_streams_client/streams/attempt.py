@@ -3,11 +3,12 @@
 All attempts of a job use one producer ID, and the number of an attempt is its epoch. Each attempt holds a producer
 lease, whose expiry fences it and appends its ``interrupted`` marker in one step.
 
-An attempt starts only after it has read that marker of its predecessor, so the marker cannot land in its output. It
-never takes over a lease that is still held, because a delivery that was delayed looks exactly like a retry.
+An attempt starts by acquiring the lease in a higher epoch. In one step, that fences the earlier attempt and discards
+its lease, including the final message. Nothing of an earlier attempt can therefore follow the new ``running`` marker.
 
-Attempts that start concurrently choose the same number. The stream stores only one first batch per epoch, so the random
-ID in the stored ``running`` marker names the winner, even if a response was lost.
+Several workers can acquire the same epoch, but the stream stores only one first batch per epoch. The worker whose
+marker is stored owns the epoch, and the others continue with the next one. They must not give up, because the owner
+may be a dead worker whose request was delayed.
 """
 
 import asyncio
@@ -15,10 +16,10 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable
 from types import TracebackType
 from typing import Any, Self, TypeVar
-from uuid import uuid4
 
 from durable_streams_client._internal.encoding import SerializedJson, encode_json
 from durable_streams_client.errors import (
+    AttemptFencedError,
     ClientClosedError,
     DurableStreamError,
     JobEndedError,
@@ -35,7 +36,7 @@ from durable_streams_client.streams.job import ATTEMPT_KEY, build_marker, escape
 from durable_streams_client.streams.lease import LeaseKeeper, StreamLease
 from durable_streams_client.streams.producer import Producer, ProducerConfig
 from durable_streams_client.transport.session import Session
-from durable_streams_client.types import NOW, START, Offset, Page, ReadBounds, WriterLease, is_json
+from durable_streams_client.types import NOW, Offset, Page, ReadBounds, WriterLease, is_json
 
 T = TypeVar("T")
 
@@ -55,7 +56,8 @@ class Attempt:
                 await attempt.append(token.text)
 
     Leaving the block normally completes the job and closes the stream. Entering the block, leaving it and every method
-    raise ``JobEndedError`` if the stream is closed or deleted. After ``LeaseExpiredError``, the job needs a retry.
+    raise ``JobEndedError`` if the stream is closed or deleted, or if a later attempt has started. Do not retry the job
+    after that error, which replaces any other that leaves the block. After ``LeaseExpiredError``, it needs a retry.
     """
 
     def __init__(
@@ -66,7 +68,7 @@ class Attempt:
         self._lease = WriterLease(lease_s)
         self._retry_on = retry_on
         self.number: int = 0
-        """The number of this attempt, counted from 1. It is 0 until the block is entered."""
+        """The number of this attempt, which exceeds all earlier ones. It is 0 until the block is entered."""
         self._producer: Producer | None = None
         self._stream_lease = LeaseKeeper(session, stream, lambda _holder: None, self._stop)
         self._tasks: set[asyncio.Future[Any]] = set()
@@ -82,7 +84,8 @@ class Attempt:
         Raises:
             TypeError, ValueError: ``message`` has no JSON form.
             JobEndedError: The job was cancelled, or its stream was deleted.
-            LeaseExpiredError, ProducerFencedError: This attempt has lost its lease.
+            AttemptFencedError: A later attempt has taken over. This is a ``JobEndedError``.
+            LeaseExpiredError: This attempt has lost its lease, and no later one has started.
             DurableStreamError: An earlier message could not be stored, as for ``Producer.flush``.
         """
         producer = self._check_running()
@@ -151,11 +154,9 @@ class Attempt:
         try:
             await self._cancel_tasks()
             if exc is None:
-                await self._check_running().close_stream(build_marker(self.number, "completed"))
+                await self._complete()
             elif isinstance(exc, Exception):
                 await self._report_exception(self._producer, exc)
-        except DurableStreamError as error:
-            raise self._stop(error) from None
         finally:
             self._stop(ClientClosedError("this attempt has ended"))
 
@@ -169,73 +170,96 @@ class Attempt:
                 "create it with content_type='application/json'"
             )
         self._stream.content_type = head.content_type
-        markers = _MarkerReader(self._session, self._stream)
-        await markers.catch_up()
-        while self._producer is None:
-            await markers.wait_until_idle()
-            self._producer = await self._claim_next_number(markers)
+        self._producer, offset = await self._take_over()
         self.number = self._producer.epoch
         if head.lease_duration_s is not None:
             self._stream_lease.keep(StreamLease(head.lease_duration_s))
         self._spawn(self._watch_producer(self._producer))
-        self._spawn(self._watch_stream())
+        self._spawn(self._watch_stream(offset))
 
-    async def _claim_next_number(self, markers: "_MarkerReader") -> Producer | None:
-        """Return the producer of the next attempt, or None if a concurrent attempt has taken its number."""
-        number = markers.number + 1
-        marker = {**build_marker(number, "running"), "id": uuid4().hex}
-        producer = Producer(
+    async def _take_over(self) -> tuple[Producer, Offset]:
+        """Store a ``running`` marker in the first unused epoch. Return the producer and the offset after the marker."""
+        number = 1
+        while True:
+            with contextlib.ExitStack() as cleanup:
+                producer = self._create_producer(number)
+                cleanup.callback(producer.abort)
+                try:
+                    ack = await producer.append(build_marker(number, "running"))
+                    result = await ack
+                except DurableStreamError as error:
+                    match _unwrap(error):
+                        case ProducerFencedError(epoch=epoch):
+                            # Skipping this epoch could make two starting workers fence each other forever.
+                            number = max(epoch, number + 1)
+                        case LeaseExpiredError(closed=False) | LeaseNotHeldError():
+                            number += 1
+                        case _:
+                            raise
+                    continue
+                if not result.duplicate:
+                    cleanup.pop_all()
+                    return producer, result.next_offset
+                number += 1  # The stored marker may be this worker's own, but only a new epoch makes that certain.
+
+    def _create_producer(self, number: int) -> Producer:
+        return Producer(
             self._session,
             self._stream,
             PRODUCER_ID,
             number,
-            is_new_id=True,  # Accept a duplicate of the first batch. The stored marker shows whose it is.
+            is_new_id=True,  # Report a duplicate of the first batch as a result, not as an error.
             auto_claim=False,
             config=ProducerConfig(),
             lease=WriterLease(self._lease.duration_s, build_marker(number, "interrupted")),
         )
-        with contextlib.ExitStack() as cleanup:
-            cleanup.callback(producer.abort)
-            with contextlib.suppress(ProducerFencedError, LeaseExpiredError, LeaseNotHeldError):
-                await producer.append(marker)
-                await producer.flush()
-            await markers.catch_up()
-            if markers.last == marker:
-                cleanup.pop_all()
-                return producer
-        if markers.number < number:
-            raise ProducerFencedError(
-                f"cannot start attempt {number} of {self._stream.path!r}: the number is taken, but its marker is "
-                "missing; do not trim the stream of an unfinished job",
-                number,
-            )
-        return None
+
+    async def _complete(self) -> None:
+        try:
+            await self._check_running().close_stream(build_marker(self.number, "completed"))
+        except DurableStreamError as error:
+            raise self._stop(error) from None
 
     async def _report_exception(self, producer: Producer, exc: Exception) -> None:
-        """Write the last marker, if that is possible in time. Otherwise the expiry of the lease writes one."""
-        with contextlib.suppress(DurableStreamError, TimeoutError):
-            async with asyncio.timeout(self._lease.duration_s):
-                if isinstance(exc, self._retry_on):
-                    await producer.release_lease(build_marker(self.number, "interrupted"))
-                else:
-                    await producer.close_stream(build_marker(self.number, "failed"))
+        """Write the last marker, if that is possible in time. Otherwise the expiry of the lease writes one.
+
+        Raises:
+            JobEndedError: The job must not be retried. A retry because of ``exc`` could fence a later attempt.
+        """
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._lease.duration_s):
+                    if isinstance(exc, self._retry_on):
+                        await producer.release_lease(build_marker(self.number, "interrupted"))
+                    else:
+                        await producer.close_stream(build_marker(self.number, "failed"))
+        except DurableStreamError as error:
+            self._stop(error)
+        if isinstance(self._failure, JobEndedError) and self._failure is not exc:
+            raise self._failure from exc
 
     async def _watch_producer(self, producer: Producer) -> None:
         self._stop(await producer.wait_stopped())
 
-    async def _watch_stream(self) -> None:
-        """Stop the attempt when the stream is closed or deleted, without waiting for the next heartbeat."""
+    async def _watch_stream(self, offset: Offset) -> None:
+        """Stop the attempt when the job ends or a later attempt starts, without waiting for the next heartbeat."""
         while self._failure is None:
             try:
-                async with _consume(self._session, self._stream, NOW) as pages:
-                    async for _ in pages:
-                        pass
-            except StreamNotFoundError as error:
+                async with _consume(self._session, self._stream, offset) as pages:
+                    async for page in pages:
+                        self._check_not_fenced(page)
+            except (StreamNotFoundError, ProducerFencedError) as error:
                 self._stop(error)
             except DurableStreamError:  # The producer decides whether any other failure ends the attempt.
+                offset = NOW
                 await asyncio.sleep(WATCH_RETRY_DELAY_S)
             else:
                 self._stop(StreamClosedError("the stream is closed"))
+
+    def _check_not_fenced(self, page: Page) -> None:
+        for message in page.json():
+            if is_marker(message) and message[ATTEMPT_KEY] != self.number:
+                raise ProducerFencedError("a later attempt has started", message[ATTEMPT_KEY])
 
     def _spawn(self, work: Awaitable[T]) -> "asyncio.Future[T]":
         task = asyncio.ensure_future(work)
@@ -273,47 +297,6 @@ class Attempt:
         return self._failure
 
 
-class _MarkerReader:
-    """A reader that keeps the last marker of a job's stream. It raises ``StreamClosedError`` at the stream's end."""
-
-    def __init__(self, session: Session, stream: StreamHandle) -> None:
-        self._session = session
-        self._stream = stream
-        self._offset = START
-        self.last = build_marker(0, "pending")
-
-    @property
-    def number(self) -> int:
-        """The number of the latest attempt."""
-        return int(self.last[ATTEMPT_KEY])
-
-    async def catch_up(self) -> None:
-        """Read to the tail."""
-        timeout_s = self._session.timeout(None)
-        while True:
-            page = await self._session.transport.read(self._stream.path, self._offset, 0, timeout_s, ReadBounds())
-            self._apply(page)
-            if page.up_to_date:
-                return
-
-    async def wait_until_idle(self) -> None:
-        """Wait until no attempt is running."""
-        async with _consume(self._session, self._stream, self._offset) as pages:
-            while self.last["status"] == "running":
-                page = await anext(pages, None)
-                if page is None:
-                    raise StreamClosedError("the stream is closed")
-                self._apply(page)
-
-    def _apply(self, page: Page) -> None:
-        if page.closed:
-            raise StreamClosedError("the stream is closed")
-        self._offset = page.next_offset
-        for message in page.json():
-            if is_marker(message):
-                self.last = message
-
-
 def _consume(session: Session, stream: StreamHandle, offset: Offset) -> Consumer:
     return Consumer(session, stream, offset, 0, ReadBounds(), None, stream.path, session.timeout(None))
 
@@ -329,9 +312,16 @@ async def _forward(source: AsyncIterable[T], items: "asyncio.Queue[T]") -> None:
             await source.aclose()
 
 
+def _unwrap(error: DurableStreamError) -> BaseException | None:
+    """Return the server's rejection, even if an earlier send of the same request has an unknown outcome."""
+    return error.last_error if isinstance(error, OutcomeUnknownError) else error
+
+
 def _classify(error: DurableStreamError, path: str) -> DurableStreamError:
-    """Return a ``JobEndedError`` if ``error`` means that no attempt can write any more, and otherwise ``error``."""
-    match error.last_error if isinstance(error, OutcomeUnknownError) else error:
+    """Return a ``JobEndedError`` if ``error`` means that the job must not be retried, and otherwise ``error``."""
+    match _unwrap(error):
+        case ProducerFencedError(epoch=number):
+            return AttemptFencedError(f"attempt {number} has taken over the job {path!r}; do not retry it")
         case StreamClosedError() | LeaseExpiredError(closed=True):
             return JobEndedError(f"the job {path!r} has finished or was cancelled: its stream is closed")
         case StreamNotFoundError():

@@ -526,9 +526,9 @@ class Stream:
     def attempt(self, *, lease_s: float = 10.0, retry_on: tuple[type[Exception], ...] = (Exception,)) -> "Attempt":
         """Create an attempt of the job whose output this JSON stream holds. Use it as a context manager.
 
-        Entering the block waits until any earlier attempt has ended or lost its lease, and then tells readers to
-        discard the earlier output. It never creates the stream. To cancel the job, call ``close`` from any process.
-        An attempt needs the ``read`` and ``append`` scopes.
+        Entering the block fences any earlier attempt at once, and tells readers to discard the earlier output. It
+        never creates the stream. To cancel the job, call ``close`` from any process. An attempt needs the ``read``
+        and ``append`` scopes.
 
         Args:
             lease_s: The time in seconds, from 1 to 3,600, after which a dead or paused attempt is fenced.

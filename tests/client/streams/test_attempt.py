@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -12,10 +13,10 @@ import pytest
 
 from durable_streams_client import (
     Attempt,
+    AttemptFencedError,
     JobEndedError,
     JobState,
     LeaseExpiredError,
-    ProducerFencedError,
     Stream,
     StreamNotFoundError,
     WriterLease,
@@ -30,12 +31,15 @@ pytestmark = pytest.mark.loop("virtual")
 
 
 class FaultyTransport:
-    """The transport of one worker. It awaits ``delay`` before each request and response, and may repeat appends."""
+    """The transport of one worker. It awaits ``delay`` before each request and response, and may repeat appends.
+
+    With ``loses_responses``, it loses the response to its first append and to every second one after that.
+    """
 
     def __init__(self, stream: Stream, delay: Callable[[], Awaitable[object]], *, loses_responses: bool) -> None:
         self._transport = stream._session.transport
         self._delay = delay
-        self._loses_responses = loses_responses
+        self._losses = itertools.cycle([loses_responses, False])
 
     def __getattr__(self, name: str) -> Any:
         method = getattr(self._transport, name)
@@ -46,7 +50,7 @@ class FaultyTransport:
 
     async def _append(self, request: AppendRequest, timeout_s: float) -> AppendResult:
         result: AppendResult = await self._call(self._transport.begin_append, request, timeout_s)
-        if self._loses_responses:
+        if next(self._losses):
             result = replace(await self._call(self._transport.begin_append, request, timeout_s), resent=True)
         return result
 
@@ -98,32 +102,63 @@ async def test_retry_replaces_output_of_dead_attempt(route: str) -> None:
         await kill_attempt(stream)
         await write(stream, *"abcdefgh")  # This outlasts the dead attempt's lease.
         states = await viewer
-        assert ("interrupted", ("partial",)) in [(state.status, state.messages) for state in states]
+        assert ("partial",) in [state.messages for state in states]
+        assert "interrupted" not in [state.status for state in states]
         for resume in (None, *states[:-1]):
             assert await final_state(stream, resume) == ("completed", 2, list("abcdefgh"))
 
 
 @on_every_route
-async def test_redelivery_waits_for_healthy_attempt_and_does_not_run(route: str) -> None:
+async def test_retry_stops_hung_attempt_without_waiting_for_its_lease(route: str) -> None:
+    async def hang(stream: Stream) -> None:
+        async with stream.attempt(lease_s=3600) as attempt:
+            await attempt.append("old")
+            await attempt.run(asyncio.Event().wait())
+
     async with new_job(route) as stream:
-        async with stream.attempt(lease_s=LEASE_S) as attempt:
-            redelivery = asyncio.create_task(write(stream, "duplicate"))
-            await asyncio.sleep(LONG_S)
-            await attempt.append("original")
-        for late in (redelivery, write(stream, "duplicate")):
-            with pytest.raises(JobEndedError, match="closed"):
-                await late
-        assert await final_state(stream) == ("completed", 1, ["original"])
+        hung = asyncio.create_task(hang(stream))
+        await asyncio.sleep(LONG_S)
+        async with asyncio.timeout(1), stream.attempt() as attempt:
+            with pytest.raises(AttemptFencedError, match="attempt 2 has taken over"):
+                await hung
+            await attempt.append("new")
+        with pytest.raises(JobEndedError, match="closed"):
+            await write(stream, "late")
+        assert await final_state(stream) == ("completed", 2, ["new"])
 
 
 @pytest.mark.parametrize("loses_responses", [False, True])
-async def test_only_one_of_concurrent_attempts_runs(*, loses_responses: bool) -> None:
+async def test_only_one_of_concurrent_attempts_keeps_running(*, loses_responses: bool) -> None:
     async with new_job() as stream:
-        worker = with_faults(stream, partial(asyncio.sleep, 0.1), loses_responses=loses_responses)
-        results = await asyncio.gather(*(write(worker, name, name) for name in "abc"), return_exceptions=True)
-        winner = "abc"[results.index(None)]
-        assert sum(isinstance(result, JobEndedError) for result in results) == 2
-        assert await final_state(stream) == ("completed", 1, [winner, winner])
+        delay = partial(asyncio.sleep, 0.1)
+        writes = [write(with_faults(stream, delay, loses_responses=loses_responses), *name * 9) for name in "abc"]
+        results = await asyncio.gather(*writes, return_exceptions=True)
+        assert sum(isinstance(result, AttemptFencedError) for result in results) == 2
+        status, _, messages = await final_state(stream)
+        assert (status, messages) == ("completed", ["abc"[results.index(None)]] * 9)
+
+
+@on_every_route
+@pytest.mark.parametrize("retry_on", [(), (ConnectionError,)])
+async def test_exception_in_fenced_attempt_neither_fails_nor_retries_job(
+    route: str, retry_on: tuple[type[Exception], ...]
+) -> None:
+    is_replaced = asyncio.Event()
+
+    async def work(stream: Stream) -> None:
+        async with stream.attempt(retry_on=retry_on):
+            await is_replaced.wait()
+            raise ConnectionError
+
+    async with new_job(route) as stream:
+        worker = asyncio.create_task(work(stream))
+        await asyncio.sleep(1)
+        async with stream.attempt():
+            is_replaced.set()
+            with pytest.raises(AttemptFencedError) as raised:
+                await worker
+        assert isinstance(raised.value.__cause__, ConnectionError)
+        assert await final_state(stream) == ("completed", 2, [])
 
 
 @on_every_route
@@ -134,9 +169,10 @@ async def test_resumed_attempt_neither_writes_nor_fences_its_successor(route: st
         zombie = asyncio.create_task(write(with_faults(stream, is_running.wait), *range(LONG_S)))
         await asyncio.sleep(1.5)
         is_running.clear()
+        await asyncio.sleep(2 * LEASE_S)
         async with stream.attempt() as attempt:
             is_running.set()
-            with pytest.raises(ProducerFencedError):
+            with pytest.raises(AttemptFencedError):
                 await zombie
             await attempt.append("new")
         assert await final_state(stream) == ("completed", 2, ["new"])
@@ -264,12 +300,12 @@ async def test_rejects_stream_that_is_not_json() -> None:
             await write(stream)
 
 
-async def test_rejects_stream_whose_markers_were_trimmed() -> None:
+async def test_retry_does_not_depend_on_earlier_markers() -> None:
     async with new_job() as stream:
         await kill_attempt(stream)
         await stream.trim(before=(await stream.head()).offset)
-        with pytest.raises(ProducerFencedError, match="do not trim"):
-            await write(stream)
+        async with stream.attempt() as attempt:
+            assert attempt.number == 2
 
 
 async def test_interleaved_attempts_leave_one_copy_of_the_output(seed: int) -> None:
@@ -292,7 +328,7 @@ async def test_interleaved_attempts_leave_one_copy_of_the_output(seed: int) -> N
     async def deliver(stream: Stream, worker: int) -> None:
         await asyncio.sleep(random.choice([0, 0, random.uniform(0, 10)]))
         faulty = with_faults(stream, delay, loses_responses=random.random() < 0.3)
-        with contextlib.suppress(TimeoutError, ConnectionError, JobEndedError, LeaseExpiredError, ProducerFencedError):
+        with contextlib.suppress(TimeoutError, ConnectionError, JobEndedError, LeaseExpiredError):
             async with asyncio.timeout(random.choice([None, random.uniform(0, 8)])):
                 await work(faulty, worker, raises=random.random() < 0.6)
 
@@ -306,16 +342,19 @@ async def test_interleaved_attempts_leave_one_copy_of_the_output(seed: int) -> N
         await asyncio.sleep(LONG_S)  # Let the delayed requests arrive.
 
         running = None
+        latest = 0
         workers: dict[int, int] = {}
         for message in log:
             if isinstance(message, list):
                 assert message[0] == running, "output lies outside its attempt"
                 assert workers.setdefault(message[0], message[1]) == message[1], "two workers share an attempt"
             elif message["status"] == "running":
-                assert running is None, "an attempt has displaced one that held its lease"
+                assert message["$attempt"] > latest, "an attempt has started after a later one"
                 running = message["$attempt"]
+                latest = running
             else:
-                assert running in (None, message["$attempt"]), "a final message lies inside another attempt"
+                # The number is higher if a worker has died between acquiring the lease and storing its marker.
+                assert message["$attempt"] >= latest, "a final message lies inside a later attempt"
                 running = None
         number = states[-1].attempt
         assert completions in ([], [workers[number]])  # A worker may die before it learns of its success.
