@@ -149,6 +149,10 @@ nightly-browser: node $(VENV)/.nightly ## Example applications, AI frontends, Yj
 	@$(REQUIRE) chromium=chromium nginx=nginx-light openssl=openssl $(POSTGRES)
 	$(NIGHTLY)
 
+nightly-django: dev $(VENV)/.nightly ## The Django tutorial under each process model of gunicorn, Celery and multiprocessing
+	@$(REQUIRE) chromium=chromium redis-server=redis-server
+	$(NIGHTLY)
+
 nightly-console: node $(VENV)/.nightly ## The web console in Chromium, against three nodes; accessibility with axe-core
 	@$(REQUIRE) chromium=chromium
 	$(NIGHTLY)

@@ -55,6 +55,7 @@ nav:
       - tutorials/three-nodes.md
       - tutorials/ai-chat.md
       - tutorials/node.md
+      - tutorials/django.md
   - Guides:
       - guides/console.md
       - guides/cli.md

@@ -54,7 +54,7 @@ class Tab:
             try:
                 await self.evaluate(script)
             except AssertionError as error:
-                if not re.search("navigated|context was destroyed", str(error)):
+                if not re.search("navigated|context was destroyed|default execution context", str(error)):
                     raise  # Retry only if a navigation interrupted the script.
             else:
                 return

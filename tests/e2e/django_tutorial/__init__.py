@@ -1,0 +1,1 @@
+"""Tests of docs/tutorials/django.md, which take their code from that page."""
