@@ -26,7 +26,7 @@ ADDITIONS = {
         "PASSWORD_HASHERS = ['django.contrib.auth.hashers.MD5PasswordHasher']\n"
     ),
     # Django imports views lazily. With this, --preload forks a client that is in use.
-    "mysite/wsgi.py": "from runs.tasks import client\nclient.revoke_tokens('nobody')\n",
+    "mysite/wsgi.py": "from runs.tasks import client\nclient.revoke_tokens('unused')\n",
 }
 """The code that the tests append to the tutorial's files."""
 
